@@ -39,6 +39,7 @@ from grapevine.tasks.device_choice import with_default_device
 from grapevine.tasks.loss_watch import watch_loss
 from grapevine.tasks.peer import TaskPeer
 from grapevine.tasks.results import Results
+from grapevine.wire.gossip_pb2 import STATE_RESTING
 
 #: How many seconds the peer waits before it sends its next values to an experiment tracker.
 TRACK_SECONDS: Final = 1.0
@@ -120,7 +121,8 @@ async def run_peer(
     if report["test_loss"] is not None and not reporter.as_json:
         values = {"loss": report["test_loss"], "accuracy": report["test_accuracy"]}
         known = {name: value for name, value in values.items() if value is not None}
-        model = "the final model" if report["model"] == "final" else "its replica"
+        unfinished = "the model" if config.peers == 1 and not report["peer"] else "its replica"
+        model = "the final model" if report["model"] == "final" else unfinished
         values_text = results_text(known | report["metrics"] | known)
         reporter.emit(f"peer {report['peer']}: {model} has {values_text} (round {report['model_round']})", "said")
     rescue(results, reporter)
@@ -236,6 +238,8 @@ async def _show_progress(peer: TaskPeer, reporter: Reporter) -> None:
             now = peer.status()
             progress, best = RunProgress.of([now], peer.config), BestProgress.of([now])
             loss = [] if math.isnan(now.train_loss) else [f"batch loss {now.train_loss:.4f}"]
+            if now.state == STATE_RESTING:  # its own round and loss are old
+                now.round, now.train_loss, loss = peer.run_counts[0], math.nan, ["idle"]
             words = *loss, *progress.words(peer.config), *best.words(peer.config)
             line = ", ".join([f"peer {peer.peer}: round {now.round}", *words])
             facts = {"round": now.round, "batch_loss": now.train_loss, **progress._asdict(), **best._asdict()}

@@ -127,7 +127,7 @@ class Results:
     def add_validation(self, seen: Validation) -> None:
         """Record a validation of the run's model for the report, the terminal and the tracker."""
         self.validations.add(seen)
-        self._reporter.show_validation(seen)
+        self._reporter.show_validation(seen, self.config)
         self.track_validation(seen)
 
     def track_validation(self, seen: Validation, prefix: str = "") -> None:

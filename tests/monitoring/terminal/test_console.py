@@ -8,7 +8,9 @@ from rich.table import Table
 from rich.text import Text
 
 from grapevine.cli.status import tables
-from grapevine.monitoring.terminal.console import LiteralConsole, make_console
+from grapevine.members.validation import Validation
+from grapevine.monitoring.terminal.console import LiteralConsole, make_console, validation_text
+from grapevine.options.config import validated
 from grapevine.system.logs import TextLines
 from grapevine.system.own_process import print_notice
 from grapevine.wire.gossip_pb2 import Neighbor, StatusReply
@@ -40,3 +42,15 @@ def test_a_status_shows_the_task_and_the_addresses_as_text(name: str, shown: str
     console = LiteralConsole(file=(output := io.StringIO()), width=200)
     console.print(*tables(reply))
     assert output.getvalue().count(shown) == 2
+
+
+@pytest.mark.parametrize(
+    ("peers", "algorithm", "name"),
+    [(1, "dpsgd", "the model"), (3, "shared-batch", "the model"), (3, "dpsgd", "peer 0's replica")],
+)
+def test_a_replica_is_named_only_if_there_are_several_models(peers: int, algorithm: str, name: str) -> None:
+    seen, config = (
+        Validation(1, 0, "replica", 9, 72, 1.0, 0.5, None),
+        validated({"peers": peers, "algorithm": algorithm}),
+    )
+    assert validation_text(seen, config) == f"validation of {name} in round 9: test loss 0.5000"

@@ -9,7 +9,7 @@ from grapevine.monitoring.terminal.console import LiteralConsole
 from grapevine.monitoring.terminal.live import LiveView, ProgressView
 from grapevine.monitoring.terminal.progress import BestProgress, ProgressRow, RunProgress, time_text
 from grapevine.options.config import validated
-from grapevine.wire.gossip_pb2 import StatusReply
+from grapevine.wire.gossip_pb2 import STATE_RESTING, StatusReply
 
 CONFIG = validated({"peers": 2, "max_epochs": 3})
 SLOW = StatusReply(further={"epoch": 0.75, "progress": 0.25, "seconds_left": 210.0})
@@ -36,6 +36,31 @@ def test_a_plain_line_has_the_batch_loss_until_the_model_is_evaluated(monkeypatc
     view.ready("here")
     view.show([], [StatusReply(round=3, seconds=12.0, train_loss=loss) for loss in (2.0, 3.0, float("nan"))])
     assert output.getvalue().splitlines()[-1] == "   12.0 s  round      3  batch loss 2.5000"
+
+
+def test_the_lines_have_the_round_of_the_run_and_do_not_go_backwards(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("grapevine.monitoring.terminal.live.SILENT_SECONDS", 0.0)
+    view = ProgressView(LiteralConsole(file=(output := io.StringIO()), width=200), CONFIG)
+    view.ready("here")
+    idle = StatusReply(state=STATE_RESTING, round=61, seconds=26.0, train_loss=2.0, further={"gain": 1.5})
+    view.show([], [idle, StatusReply(round=531, seconds=26.8, train_loss=0.5)])
+    view.show([], [idle, None])
+    view.show([Observation(26.6, 529, 0.4, 0.0, 40)], [idle, StatusReply(round=550, seconds=27.5)])
+    view.show([Observation(29.0, 580, 0.3, 0.0, 40)], [idle, StatusReply(round=590, seconds=29.5)])
+    view.show([Observation(32.0, 70, 1.9, 0.0, 40)], [StatusReply(round=72, seconds=32.1), None])
+    assert [" ".join(line.split()).removesuffix(" idle 0%") for line in output.getvalue().splitlines()[1:]] == [
+        "26.8 s round 531 batch loss 0.5000",
+        "26.8 s round 531",
+        "27.5 s round 550 loss 0.4000 in round 529",
+        "29.0 s round 580 loss 0.3000",
+        "the run continues with an older model, because no remaining peer has round 580",
+        "32.0 s round 70 loss 1.9000",
+    ]
+
+
+def test_the_epoch_does_not_depend_on_which_peer_has_the_latest_time() -> None:
+    later = StatusReply(further={"epoch": 1.4, "progress": 0.501})
+    assert RunProgress.of([later, FAST], CONFIG).epoch == 1.5
 
 
 def test_the_slowest_peer_counts_if_each_has_its_own_rounds() -> None:

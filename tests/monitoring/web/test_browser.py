@@ -200,12 +200,14 @@ def test_the_page_shows_only_what_means_something_if_the_peers_share_each_batch(
     monitor = make_monitor()
     monitor.about = {**monitor.about, "algorithm": "shared-batch", "closing": "none", "task": "digits"}
     monitor.parts = lambda: {0: 0.1, 1: 0.3, 2: 0.6}
+    monitor.validation = lambda: Validation(1, 0, "replica", 9, 72, 1.0, 0.5, None)
     with server_thread(monitor) as server:
         page = browser.new_page()
         page.goto(f"http://127.0.0.1:{server.port}/")
         expect(page.locator("#title")).to_have_text("4 peers share each batch, task digits")
         expect(page.locator("#columns")).to_have_text("peertimestepsamples/sshard sizelast update")
         expect(page.locator("#peer-2 td").nth(3)).to_have_text("60%")
+        expect(page.locator("#facts")).to_contain_text("validation of the modelround 9")
         expect(page.locator("#peer-3 th small")).to_have_text("idle")
         expect(page.locator("#peer-3 .bar .computing")).to_have_css("width", "0px")
         for name in (

@@ -17,6 +17,7 @@ from rich.text import Text
 
 from grapevine.members.validation import MEAN, Validation
 from grapevine.monitoring.terminal.numbers import value_text
+from grapevine.options.config import Config
 from grapevine.options.memory import MemoryNeed
 from grapevine.options.plan import TrainingPlan
 from grapevine.system.event_loop import Interrupted
@@ -115,8 +116,10 @@ def results_text(values: Mapping[str, float | None]) -> str:
     return ", ".join(words) + (f", and {len(known) - len(words)} more" if len(known) > len(words) else "")
 
 
-def validation_text(seen: Validation) -> str:
-    model = "the mean model" if seen.model == MEAN else f"peer {seen.peer}'s replica"
+def validation_text(seen: Validation, config: Config) -> str:
+    has_one_model = config.method.shares_batches or (config.peers == 1 and not seen.peer)
+    own = "the model" if has_one_model else f"peer {seen.peer}'s replica"
+    model = "the mean model" if seen.model == MEAN else own
     note = "" if seen.counts else " (does not count)"
     return f"validation of {model} in round {seen.round}: {results_text(seen.values())}{note}"
 
@@ -165,9 +168,9 @@ class Reporter:
         except Interrupted, KeyboardInterrupt:
             self.emit("interrupted before training began", "interrupted")
 
-    def show_validation(self, seen: Validation) -> None:
+    def show_validation(self, seen: Validation, config: Config) -> None:
         facts = {"evaluator" if name == "peer" else name: value for name, value in seen.as_dict().items()}
-        self.emit(validation_text(seen), "validation", **facts)
+        self.emit(validation_text(seen, config), "validation", **facts)
 
     def best_model(self, best: Mapping[str, Any], *, is_wanted: bool = True) -> None:
         """Print the report's entry for the best model."""

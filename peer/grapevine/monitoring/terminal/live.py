@@ -34,7 +34,7 @@ from grapevine.monitoring.terminal.table import (
     warnings_in,
 )
 from grapevine.options.config import Config
-from grapevine.wire.gossip_pb2 import StatusReply
+from grapevine.wire.gossip_pb2 import STATE_RESTING, StatusReply
 
 #: The loss of a model over time.
 type Curve = Sequence[Observation]
@@ -65,6 +65,7 @@ class ProgressView(Reporter):
         self._config = config
         self._next = 0.0
         self._shown_at = math.inf
+        self._seconds = self._round = 0.0  # of the last line
 
     def __enter__(self) -> Self:
         return self
@@ -97,7 +98,18 @@ class ProgressView(Reporter):
         seen = curve[-1]
         self._next = seen.seconds + EVERY_SECONDS
         self._shown_at = time.monotonic()
-        line = f"{seen.seconds:7.1f} s  round {seen.rounds:6.0f}  loss {value_text('loss', seen.loss):>7}"
+        is_newer = seen.seconds > self._seconds
+        newest = max([seen.rounds, *(status.round for status in answering)])
+        if is_newer and newest < self._round and self._config.method.shares_batches:
+            self.note(f"the run continues with an older model, because no remaining peer has round {self._round:.0f}")
+            self._round = 0.0
+        if seen.seconds >= self._seconds and seen.rounds >= self._round:
+            line = self._advance(seen.seconds, seen.rounds)
+        else:  # a line was printed during the evaluation
+            line = self._advance(max([seen.seconds, *(status.seconds for status in answering)]), newest)
+        line += f"  loss {value_text('loss', seen.loss):>7}"
+        if seen.rounds != self._round:
+            line += f" in round {seen.rounds:.0f}"
         facts: dict[str, Any] = {**asdict(seen), "idle_fraction": None, "answering": len(answering)}
         if len(statuses) != 1 and not self._config.method.shares_batches:  # otherwise all peers have the same model
             line += f"  consensus distance {seen.consensus_distance:7.4f}"
@@ -118,13 +130,17 @@ class ProgressView(Reporter):
         if not statuses or time.monotonic() < self._shown_at + SILENT_SECONDS:
             return
         self._shown_at = time.monotonic()
-        mean_round = sum(status.round for status in statuses) / len(statuses)
-        seconds = max(status.seconds for status in statuses)
+        line = self._advance(max(status.seconds for status in statuses), max(status.round for status in statuses))
         words = RunProgress.of(statuses, self._config).words(self._config)
         words += BestProgress.of(statuses).words(self._config)
-        if losses := [status.train_loss for status in statuses if math.isfinite(status.train_loss)]:
+        if losses := [status.train_loss for status in _working(statuses) if math.isfinite(status.train_loss)]:
             words.insert(0, f"batch loss {value_text('loss', fmean(losses))}")
-        self.note("  ".join([f"{seconds:7.1f} s  round {mean_round:6.0f}", *words]))
+        self.note("  ".join([line, *words]))
+
+    def _advance(self, seconds: float, round: float) -> str:
+        """Return the start of a line. Its time and round do not decrease, even if the leading peer has not answered."""
+        self._seconds, self._round = max(self._seconds, seconds), max(self._round, round)
+        return f"{self._seconds:7.1f} s  round {self._round:6.0f}"
 
     def show_summary(self, report: Mapping[str, Any]) -> None:
         """Print the summary of a run, or log all values of the report that describe the whole run."""
@@ -151,10 +167,13 @@ def gain_of(statuses: Sequence[StatusReply | None]) -> float:
     return _busiest(statuses).further.get("gain", 0.0)
 
 
+def _working(statuses: Sequence[StatusReply | None]) -> list[StatusReply]:
+    """Return the statuses of the peers that are not idle. The measurements of an idle peer are old."""
+    return [status for status in statuses if status is not None and status.state != STATE_RESTING]
+
+
 def _busiest(statuses: Sequence[StatusReply | None]) -> StatusReply:
-    return max(
-        filter(None, statuses), key=lambda of: _rank(of.further.get("gain", 0.0), of.samples), default=StatusReply()
-    )
+    return max(_working(statuses), key=lambda of: _rank(of.further.get("gain", 0.0), of.samples), default=StatusReply())
 
 
 def _rank(gain: float, samples: int) -> tuple[bool, int]:
@@ -183,8 +202,8 @@ class LiveView(ProgressView):
     def show_status(self, message: str) -> None:
         self._live.update(Spinner("dots", Text(message, style="dim")))
 
-    def show_validation(self, seen: Validation) -> None:
-        self._validation = validation_text(seen)
+    def show_validation(self, seen: Validation, config: Config) -> None:
+        self._validation = validation_text(seen, config)
 
     def show(self, curve: Curve, statuses: Sequence[StatusReply | None], alone: Curve = ()) -> None:
         update_rows(self._rows, dict(enumerate(statuses)))

@@ -36,7 +36,9 @@ class RunProgress(NamedTuple):
             kind.has_rounds or kind.shares_batches or kind.has_parameter_server
         )
         choose = min if waits_for_slowest else max
-        return choose(peers, key=lambda each: (each.progress or 0.0, each.epoch or 0.0), default=cls())
+        chosen = choose(peers, key=lambda each: (each.progress or 0.0, each.epoch or 0.0), default=cls())
+        # With a time limit, the peer with the most progress is just the one that was asked last.
+        return chosen._replace(epoch=choose((each.epoch for each in peers if each.epoch is not None), default=None))
 
     def words(self, config: Config) -> list[str]:
         """Return for instance ["epoch 1.25/3", "41%", "1 min 10 s left"]."""

@@ -111,7 +111,8 @@ function waitText({ peers, seconds }) {
 
 function evaluatedModel(seen) {
   if (about.is_evaluated && about.kind !== "replica") return "the final model";
-  return seen.model === "mean" ? "the mean model" : `peer ${seen.peer}'s replica`;
+  if (seen.model === "mean") return "the mean model";
+  return sharesBatches() || numPeers() === 1 ? "the model" : `peer ${seen.peer}'s replica`;
 }
 const MAX_NARROW_VALUE = 10, MAX_NARROW_NAME = 32; /* characters */
 function drawHeader() {
@@ -129,7 +130,8 @@ function drawHeader() {
   const point = curve[curve.length - 1], seen = current.evaluated;
   const { epoch, best_round: bestRound } = current.progress;
   const steps = about.rounds || sharesBatches() || low === high ? whole(about.rounds || high) : `${whole(low)} – ${whole(high)}`;
-  const gain = script ? script.gain : own?.gain, reason = script ? script.reason : current.gain_reason;
+  const working = own && isIdle(own) ? online.find((row) => row.part) : own; /* an idle peer measures no speedup */
+  const gain = script ? script.gain : working?.gain, reason = script ? script.reason : current.gain_reason;
   const running = isStale() ? [[`state of peer ${about.peer}`, "unknown"], ["peers online", "unknown"]] : [
     [`state of peer ${about.peer}`, !own ? "starting" : isOld(own) ? "unknown" : stateOf(own) || own.state],
     ["peers online", `${online.length} of ${numPeers()}`],
