@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from torch.nn.utils import prune
 
 from grapevine.assembly.splitting import check_split, refuse_split
+from grapevine.launch.slots.start import local_slot
 from grapevine.options.config import Config, validated
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ConfigError
@@ -17,6 +18,7 @@ from grapevine.training.model.flat import FlatModel
 from grapevine.training.task import TaskError
 from tests.daemon.rig import Rig
 from tests.training.chunks.split_tasks import Contrastive, Normalized, Plain
+from tests.transport.rig import KEYRING
 from tests.virtual.loop import VirtualLoop
 from tests.virtual.one_machine import train_alone
 from tests.virtual.trainer import run_peers
@@ -134,6 +136,12 @@ def test_batch_norm_gets_no_tiny_shard_and_no_sample_is_lost(values: dict[str, o
     assert rig.peers[0].parts.algorithm.state.samples_clock == 20 * settings.batch_size
 
 
+def test_a_peer_of_up_knows_which_options_the_user_has_chosen() -> None:
+    settings = options(Recorded)
+    added = local_slot(settings, 0, KEYRING).config.model_fields_set - settings.model_fields_set
+    assert added == {"peer", "listen", "report", "start_timeout"}
+
+
 def test_a_small_batch_with_batch_norm_gives_the_model_of_one_machine(caplog: pytest.LogCaptureFixture) -> None:
     rig = run(settings := options(Recorded, batch_size=8))
     assert "keeps only 1 of 4 peers busy" in caplog.text
@@ -147,8 +155,12 @@ def test_the_simulator_has_the_same_shards() -> None:
     assert min(SIZES) == 16
 
 
+def run_as_up(settings: Config) -> Rig:
+    return run(local_slot(settings, 0, KEYRING).config)
+
+
 @pytest.mark.parametrize("task", [Pairs, NormalizedPairs, PermutedPairs])
-@pytest.mark.parametrize("start", [run, Simulation])
+@pytest.mark.parametrize("start", [run, run_as_up, Simulation])
 def test_the_default_algorithm_refuses_a_loss_that_depends_on_the_batch(task: type[Plain], start: type) -> None:
     with pytest.raises(ConfigError, match=r"among 4 peers, which changes the gradient.*--algorithm ring-all-reduce"):
         start(options(task))

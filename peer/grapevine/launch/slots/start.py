@@ -147,13 +147,10 @@ def local_slot(config: Config, peer: int, keyring: Keyring) -> Slot:
         "listen": str(Address(host_of(config.listen), 0)),
         "metrics_port": page_port(config.metrics_port, peer),
         "report": None,
+        "start_timeout": config.start_timeout,  # its peers start together, so none waits for a late host
     }
-    # A peer has all options set, so a host that joins it gets the same defaults. Those that it adapts or warns about stay unset.
-    adapted = {"lr", "checkpoint_every", "device"} - config.model_fields_set
-    adapted |= {"closing"} if config.waits_for_sites else set()
-    options = config.model_copy(update=own).model_dump_json(exclude=adapted)
-    full = Config.model_validate_json(options)
-    return Slot(peer, full.with_inherited_seed() if config.has_private_randomness else full, keyring, {})
+    # All other defaults stay unset, because a peer refuses or adapts only what the user has not chosen.
+    return Slot(peer, config.model_copy(update=own), keyring, {})
 
 
 @dataclass
