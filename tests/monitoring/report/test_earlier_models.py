@@ -137,3 +137,11 @@ def test_a_resumed_run_keeps_the_best_model_of_another_run_and_has_the_results_o
     save_best(best_file(tmp_path, continues=True, checkpoint=tmp_path / "saved"), 3)
     assert models_in(tmp_path) == {"m.best.st": 3, "m.best.old-1.st": 5, "m.best.old-2.st": 1}
     assert models_in(tmp_path / "saved/peer-0/best") == {"model.safetensors": 3}
+
+
+def test_the_last_model_of_a_killed_run_is_kept_once_and_replaces_nothing(tmp_path: Path) -> None:
+    save_final(path := tmp_path / "m.st", 1)
+    (tmp_path / ".m.st.last").write_bytes(content(2))
+    for _ in range(2):
+        LastModel(path).keep_as_earlier()
+    assert models_in(tmp_path) == {"m.st": 1, "m.old-1.st": 2}

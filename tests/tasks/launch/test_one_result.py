@@ -139,6 +139,7 @@ def test_the_last_model_outlives_the_peers_and_leaves_no_other_file(fault: str, 
         out, err = process.communicate(timeout=DONE_WITHIN)
     if fault == "up is killed":
         assert not [*tmp_path.glob(".*")]
+        DigitsMLP().model().load_state_dict(load_file(tmp_path / "net.old-1"))
         return
     assert process.returncode == (130 if fault == "two interrupts" else 5), out + err
     assert str(tmp_path / "net") in out

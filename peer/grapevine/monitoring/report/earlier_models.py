@@ -48,25 +48,35 @@ def replace_model(new: Path, path: Path, *, is_outdated: Callable[[Path, Path], 
     """
     with _locked(path.parent):
         if path.is_file() and path.stat().st_size and not (is_outdated(path, new) or _have_same_tensors(path, new)):
-            kept = _keep(path)
+            kept = _keep(path, path)
             message = "the earlier %s is kept as %s"
             log.warning(message, path.name, kept, extra=event("model-kept", path=str(kept)))
         new.replace(path)
 
 
-def _keep(path: Path) -> Path:
-    """Give a file a second name, unless an equal one is kept already. Return that name."""
+def keep_beside(file: Path, path: Path) -> Path | None:
+    """Rename a model file to an earlier model of `path`, and return its new name, or None if it is gone. Raises OSError."""
+    with _locked(path.parent):
+        if not file.is_file():
+            return None
+        kept = _keep(file, path)
+        file.unlink(missing_ok=True)
+        return kept
+
+
+def _keep(file: Path, path: Path) -> Path:
+    """Give a file a second name beside `path`, unless an equal one is kept already. Return that name."""
     pattern = re.compile(rf"{re.escape(path.stem)}\.old-([0-9]+){re.escape(path.suffix)}")
     copies = {each: int(match[1]) for each in path.parent.iterdir() if (match := pattern.fullmatch(each.name))}
-    if equal := next((each for each in copies if _have_same_tensors(path, each)), None):
+    if equal := next((each for each in copies if _have_same_tensors(file, each)), None):
         return equal
     kept = path.with_name(f"{path.stem}.old-{max(copies.values(), default=0) + 1}{path.suffix}")
     try:
-        kept.hardlink_to(path)
+        kept.hardlink_to(file)
     except FileExistsError:  # the file system has no locks, and another process was faster
-        return _keep(path)
+        return _keep(file, path)
     except OSError:  # it has no hard links
-        path.rename(kept)
+        file.rename(kept)
     return kept
 
 

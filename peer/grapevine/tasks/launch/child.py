@@ -113,7 +113,7 @@ class LocalPeer:
         send("ended", True)
         await obeying
         if self._is_orphan:
-            self._last_model.remove()
+            self._last_model.keep_as_earlier()
         return code
 
     async def _address_book(self, bound: BoundPorts) -> Mapping[int, str]:

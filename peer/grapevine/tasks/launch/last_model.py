@@ -1,5 +1,7 @@
 """Keeps a recent model of a local run in a hidden file, which becomes the file of `--save` if no peer can conclude the run.
 
+If the launcher itself is killed, the file becomes `NAME.old-N`, because the file of `--save` may already have the run's final model.
+
 It has the model's `state_dict()`, because a task's `saved_state` may need the end of the training.
 """
 
@@ -17,9 +19,10 @@ from torch import Tensor
 from grapevine.balancing.evaluation_pace import COPY_BYTES
 from grapevine.members.outcome import Outcome
 from grapevine.monitoring.report.best_model import best_path
-from grapevine.monitoring.report.earlier_models import replace_model
+from grapevine.monitoring.report.earlier_models import keep_beside, replace_model
 from grapevine.monitoring.report.model_file import STATE_DICT, has_finite_values, pack_model
 from grapevine.system.event_loop import IsCancelled
+from grapevine.system.logs import event
 from grapevine.system.output import write_whole
 from grapevine.tasks.peer import TaskPeer
 from grapevine.training.evaluate import Cancelled
@@ -67,6 +70,14 @@ class LastModel:
                 replace_model(self._path, self._target)
                 return True
         return False
+
+    def keep_as_earlier(self) -> None:
+        """Keep the file of a run whose launcher was killed."""
+        if self._path is not None and self._target is not None:
+            with suppress(OSError):
+                if kept := keep_beside(self._path, self._target):
+                    message = "the last model of a killed run is kept as %s"
+                    log.warning(message, kept, extra=event("model-kept", path=str(kept)))
 
     def remove(self) -> None:
         """Remove it, and the temporary files of killed peers."""

@@ -121,7 +121,7 @@ class LocalRun:
         self._alone: SingleMachine | None = None
         self._background = Background()
         self._last_model = LastModel(results.peer_config.save)
-        self._last_model.remove()  # that of a killed run
+        self._last_model.keep_as_earlier()
         self.result: Result | None = None
         self._curve: list[Observation] = []
         self._statuses: list[StatusReply | None] = []
