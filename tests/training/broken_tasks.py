@@ -4,7 +4,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils.data import Dataset, TensorDataset
+from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 from tests.training.counting import Counting
 
@@ -44,6 +44,21 @@ class _Endless(Dataset[Tensor]):
 class NoLength(Counting):
     def train_data(self) -> Any:
         return _Endless()
+
+
+class NoIndex(Counting):
+    def train_data(self) -> Any:
+        return {1, 2}
+
+
+class TrainLoader(Counting):
+    def train_data(self) -> Any:
+        return DataLoader(super().train_data(), 2)
+
+
+class EvaluationLoader(Counting):
+    def test_data(self) -> Any:
+        return DataLoader(super().test_data(), 2)
 
 
 class WrongInput(Counting):

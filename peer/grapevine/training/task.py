@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
-from torch.utils.data import Dataset, IterableDataset, TensorDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
 from grapevine.system.user_code import names_in, signature_of
 from grapevine.system.user_errors import describe_error
@@ -384,9 +384,14 @@ def suggest(word: str, choices: Iterable[str]) -> str:
 def num_samples(dataset: Dataset[Any]) -> int:
     """Return the number of samples in a data set. Raises TaskError if it has no length, or no access to a sample by its index."""
     if not hasattr(dataset, "__len__") or not hasattr(dataset, "__getitem__"):
-        raise TaskError(
-            f"{type(dataset).__name__} has no length: give it __len__ and __getitem__, or make it an IterableDataset."
-        )
+        name = type(dataset).__name__
+        if isinstance(dataset, DataLoader):
+            raise TaskError(
+                f"train_data() and test_data() must return a dataset, not a {name}: return its dataset, and put its arguments "
+                "into the task's loader, as in loader = {'batch_size': 32, 'num_workers': 2}."
+            )
+        lacks = "can't be indexed" if hasattr(dataset, "__len__") else "has no length"
+        raise TaskError(f"{name} {lacks}: give it __len__ and __getitem__, or make it an IterableDataset.")
     return len(dataset)
 
 
