@@ -69,7 +69,8 @@ def test_no_module_unpickles_data() -> None:
     host_batches.py reads only from the DataLoader workers of the same command, through a socket in a folder with mode 700.
     block_files.py reads only from the DataLoader workers of its own process, through a file in memory that they inherit.
     training/problem.py reads only what it has just written to memory, to copy a dataset.
-    caller_code.py reads only what the caller of `grapevine.fit` has written, in a folder with mode 700.
+    caller_code.py reads only what the caller of `grapevine.fit` has written, in a folder with mode 700, and the arguments
+    that a DataLoader worker gets from its parent.
     rank_group.py reads only from the other ranks of the script's own process group, as the object collectives of torch.distributed do."""
     allowed = (
         "host_batches.py",

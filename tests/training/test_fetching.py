@@ -1,17 +1,20 @@
 """Tests that each reader of a task's data uses `__getitems__`, unless that would change the samples."""
 
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.utils.data import Dataset, Subset, default_collate
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import DataLoader, Dataset, Subset, default_collate
 
 from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
+from grapevine.training.data.loader_workers import _Sampler
 from grapevine.training.data.map_epochs import MapEpochs
-from grapevine.training.data.reading import batch_reader
+from grapevine.training.data.reading import batch_reader, some_samples
 from grapevine.training.data.sampling import SampleStream
 from grapevine.training.fetching import fetch
 from grapevine.training.task import Task
@@ -58,7 +61,7 @@ class DefaultCollated(Negated):
 
 
 @pytest.mark.parametrize("options", [{}, {"num_workers": 1, "multiprocessing_context": "fork"}])
-@pytest.mark.parametrize(("table", "last"), [(Table(), [[4, 0]] * 4), (WithEpochs(), [[2, 0]] * 2 + [[2, 1]] * 2)])
+@pytest.mark.parametrize(("table", "last"), [(Table(), [[4, 0]] * 4), (WithEpochs(), [[4, 0]] * 2 + [[4, 1]] * 2)])
 def test_a_batch_is_one_call_for_each_of_its_epochs(table: Table, last: list[Any], options: dict[str, Any]) -> None:
     data = Subset(table, range(10, 16))
     ahead, order = (SampleStream(np.arange(6), 0, 0, 4) for _ in range(2))
@@ -67,6 +70,51 @@ def test_a_batch_is_one_call_for_each_of_its_epochs(table: Table, last: list[Any
         (rows,) = read(indices := order.next(), position).arguments
         assert isinstance(rows, Tensor)
         assert (rows[:, 0].tolist(), rows[:, 1:].tolist()) == ((indices + 10).tolist(), expected)
+
+
+class Padded(Table):
+    """Pads the samples of a call to the longest, as a transform of Hugging Face may."""
+
+    def __getitems__(self, indices: list[int]) -> Any:
+        return [*pad_sequence([torch.ones(i + 1) for i in indices], batch_first=True)]
+
+
+class PaddedWithEpochs(Padded, WithEpochs):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("data", "stride"), [(Padded(), None), (Subset(Padded(), range(40)), 12), (PaddedWithEpochs(), None)]
+)
+def test_workers_return_the_batches_of_a_dataloader_if_a_call_pads(data: Dataset[Any], stride: int | None) -> None:
+    ahead, order = (SampleStream(np.arange(40), 0, 0, 4, stride) for _ in range(2))
+    read = batch_reader(data, {"num_workers": 2, "multiprocessing_context": "fork"}, ahead, MapEpochs.of(data, ahead))
+
+    def check(indices: Any, position: int) -> None:
+        (expected,) = DataLoader(data, batch_sampler=[indices.tolist()])
+        assert torch.equal(read(indices, position).targets, expected)
+
+    order.seek(30)  # a resumed peer
+    for size in (2, 8, 8, 8, 3, 5, 8):
+        position, indices = order.position, order.take(size)
+        check(indices, position)
+        check(indices, position)
+        if size == 5:  # out of memory
+            check(indices[:3], position)
+            check(indices[3:], position + 3)
+            check(indices, position)
+    assert some_samples(data, read, 4, 8) is data, "the split check must not join the kept samples"
+
+
+def test_workers_restart_only_for_a_new_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    restart = mock.Mock(wraps=_Sampler.restart)
+    monkeypatch.setattr(_Sampler, "restart", lambda *arguments: restart(*arguments))
+    ahead, order = (SampleStream(np.arange(40), 0, 0, 4) for _ in range(2))
+    read = batch_reader(Padded(), {"num_workers": 1, "multiprocessing_context": "fork"}, ahead)
+    for size in (2, *[8] * 10):
+        position, indices = order.position, order.take(size)
+        assert torch.equal(read(indices, position).targets, read(indices, position).targets)
+    assert restart.call_count == 2
 
 
 @pytest.mark.parametrize("data", [Negated(), Wrapper(), Collated(), DefaultCollated()])

@@ -2,17 +2,21 @@
 
 No other process can import the caller's `__main__`. So cloudpickle stores the class with all classes, functions and global variables that
 it uses. A process that loads them makes them members of this module. Then plain pickle finds them, as DataLoader workers require.
+The same pickler hands a task's lambdas to those workers.
 """
 
+import io
 import linecache
 import marshal
 import os
 import pickle
 from annotationlib import Format, ForwardRef, get_annotations
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
 from types import CodeType, FunctionType, LazyImportType
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
 from grapevine.system.user_code import global_value, names_in
 from grapevine.system.user_modules import searched_first
@@ -29,11 +33,42 @@ def store_class(kind: type, folder: Path, labels: dict[str, str]) -> None:
     Args:
         labels: The names that error messages show for the files of notebook cells.
     """
-    import cloudpickle
-
     defined: list[object] = []
 
-    class Recording(cloudpickle.Pickler):  # type: ignore[misc]
+    def record(copied: object) -> None:
+        if getattr(copied, "__module__", None) in ("__main__", kind.__module__):
+            defined.append(copied)
+
+    with (folder / _FILE).open("wb") as file:
+        pickler = _code_pickler(file, {}, labels, record)
+        pickler.dump(kind)
+        pickler.dump((defined, {label: linecache.getlines(name) for name, label in labels.items()}))
+
+
+def reduce_for_child(value: object) -> Any:
+    """Reduce an argument of a process that multiprocessing is starting. It may contain lambdas. Raises any error of pickling."""
+    _code_pickler(data := io.BytesIO(), ForkingPickler(io.BytesIO()).dispatch_table).dump(value)
+    return pickle.loads, (data.getvalue(),)
+
+
+def _code_pickler(
+    file: BinaryIO,
+    reducers: Mapping[type, Any],
+    labels: Mapping[str, str] = frozendict(),
+    on_copy: Callable[[object], None] = lambda copied: None,
+) -> pickle.Pickler:
+    """Return a pickler that copies the functions and classes that another process can't import.
+
+    Args:
+        reducers: Further entries for its `dispatch_table`.
+        labels: See `store_class`.
+        on_copy: Gets each function and class that is copied.
+    """
+    import cloudpickle
+
+    class Copying(cloudpickle.Pickler):  # type: ignore[misc]
+        dispatch_table = cloudpickle.Pickler.dispatch_table.new_child(reducers)
+
         def reducer_override(self, obj: object) -> Any:
             if isinstance(obj, CodeType):  # cloudpickle would drop the name of its file
                 return marshal.loads, (marshal.dumps(_labelled(obj, labels)),)
@@ -48,15 +83,11 @@ def store_class(kind: type, folder: Path, labels: dict[str, str]) -> None:
                     if super().reducer_override(obj) is NotImplemented:
                         return NotImplemented
             reduced = super().reducer_override(_portable(obj) if isinstance(obj, FunctionType) else obj)
-            is_own = getattr(obj, "__module__", None) in ("__main__", kind.__module__)
-            if reduced is not NotImplemented and isinstance(obj, type | FunctionType) and is_own:
-                defined.append(obj)
+            if reduced is not NotImplemented and isinstance(obj, type | FunctionType):
+                on_copy(obj)
             return reduced
 
-    with (folder / _FILE).open("wb") as file:
-        pickler = Recording(file)
-        pickler.dump(kind)
-        pickler.dump((defined, {label: linecache.getlines(name) for name, label in labels.items()}))
+    return Copying(file)
 
 
 def _portable(function: FunctionType) -> FunctionType:
@@ -79,7 +110,7 @@ def _lazy_import(name: str) -> object:
     return scope["module"]
 
 
-def _labelled(code: CodeType, labels: dict[str, str]) -> CodeType:
+def _labelled(code: CodeType, labels: Mapping[str, str]) -> CodeType:
     constants = tuple(_labelled(each, labels) if isinstance(each, CodeType) else each for each in code.co_consts)
     return code.replace(co_filename=labels.get(code.co_filename, code.co_filename), co_consts=constants)
 

@@ -13,7 +13,7 @@ def fetch(dataset: Dataset[Any], indices: Iterable[int]) -> list[Any]:
     wanted = [*indices]
     if type(dataset) is Subset:
         return fetch(dataset.dataset, [dataset.indices[i] for i in wanted])
-    if wanted and _reads_batches(type(dataset)):
+    if wanted and reads_batches(dataset):
         read = dataset.__getitems__  # type: ignore[attr-defined]
         samples: list[Any] = read(wanted.copy())
         if not _is_collated(samples, wanted, read):
@@ -32,9 +32,14 @@ def _is_collated(result: object, indices: list[int], read: Callable[[list[int]],
     return len(read(others)) == len(result)
 
 
-def _reads_batches(kind: type) -> bool:
-    """Return whether a class has `__getitems__`. One from a base class or a wrapped dataset would skip the class's own `__getitem__`."""
-    for base in kind.__mro__:
+def reads_batches(dataset: Dataset[Any]) -> bool:
+    """Return whether `fetch` calls `__getitems__`. Then a batch must come from one call, which may pad its samples to the longest.
+
+    The method of a base class or a wrapped dataset does not count, because it would skip the class's own `__getitem__`.
+    """
+    if type(dataset) is Subset:
+        return reads_batches(dataset.dataset)
+    for base in type(dataset).__mro__:
         if vars(base).keys() & {"__getitem__", "__getitems__"}:
             return vars(base).get("__getitems__") is not None
     return False

@@ -32,8 +32,9 @@ from grapevine.training.data.map_epochs import MapEpochs, with_positions
 from grapevine.training.data.samplers import SELECTING
 from grapevine.training.data.sampling import SampleStream
 from grapevine.training.data.streams import Epochs
+from grapevine.training.data.worker_start import worker_context
 from grapevine.training.devices import CPU, as_task_default
-from grapevine.training.fetching import fetch
+from grapevine.training.fetching import fetch, reads_batches
 from grapevine.training.torch_internals import collate_by_type, collate_functions, collate_tensors
 
 #: The workers of a stream take turns after this many samples. Positions in checkpoints refer to the resulting order.
@@ -45,6 +46,9 @@ class Prefetched:
 
     Args:
         collate: The task's collate function, which must leave the samples unchanged. None is torch's default.
+
+    Attributes:
+        joins_blocks: Whether a pass may have the samples of several blocks, or a part of one. Otherwise the workers restart for a new size.
     """
 
     def __init__(
@@ -64,6 +68,7 @@ class Prefetched:
         self._loader: DataLoader[Any] | None = None
         self._blocks: Iterator[Loaded] = iter(())
         self._left: list[Any] = []  # of the last block
+        self.joins_blocks = not reads_batches(dataset)
 
     def take(self, indices: list[int], position: int) -> Loaded:
         """Return these samples, the first of which has this position in the order."""
@@ -76,7 +81,8 @@ class Prefetched:
                 return Loaded(fetch(self._dataset, indices))
             send = partial(_with_batch, self._collate, block_files(self._options["num_workers"]))
             self._loader = _loader(self._in_workers, self._options, seed, batch_sampler=self._sampler, collate_fn=send)
-        if list(islice(requested, len(indices))) != indices:
+        is_usable = self.joins_blocks or len(indices) == self._sampler.pass_samples
+        if not is_usable or list(islice(requested, len(indices))) != indices:
             self._sampler.restart(indices, position)
             self._blocks, self._left = iter(self._loader), []
         self._sampler.pass_samples = len(indices)
@@ -258,15 +264,10 @@ class _HostLoader(DataLoader[Any]):
 
 def _loader(dataset: Dataset[Any], options: Mapping[str, Any], seed: int, **fixed: Any) -> DataLoader[Any]:
     """Return a DataLoader for blocks of samples. `fixed` overrides the task's options."""
-    # With other threads in this process, a fork may hang. Those of another DataLoader lock only its own queues.
-    threads = [each for each in threading.enumerate() if each.name != "QueueFeederThread"]
-    context = "fork" if len(threads) == 1 else "forkserver"
-    if sys.platform != "linux":  # other systems can't fork, or not safely
-        context = "spawn"
     arguments = {
-        "multiprocessing_context": context,
         "generator": torch.Generator().manual_seed(seed),
         **{key: value for key, value in options.items() if key not in SELECTING},
+        "multiprocessing_context": worker_context(options.get("multiprocessing_context")),
         "worker_init_fn": partial(_start_worker, seed, options.get("worker_init_fn")),
         "persistent_workers": True,
         "drop_last": False,

@@ -1,6 +1,6 @@
 """Calls `set_epoch` of a map-style dataset in the process that reads a sample, which may be a worker that reads ahead."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from itertools import count, groupby
 from typing import Any
 
@@ -9,7 +9,7 @@ from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset
 from grapevine.training.data.sampling import SampleStream
 from grapevine.training.data.streams import has_epochs
 from grapevine.training.devices import CPU
-from grapevine.training.fetching import fetch
+from grapevine.training.fetching import fetch, reads_batches
 from grapevine.training.seeding import preserved_generators, seeded
 from grapevine.training.task import AS_SCRIPT, TaskError, num_samples
 from grapevine_topology.randomness import stable_seed
@@ -29,13 +29,17 @@ class MapEpochs:
             return None
         return cls(dataset, order)
 
-    def fetch(self, keys: Iterable[tuple[int, int]]) -> list[Any]:
+    def fetch(self, keys: Sequence[tuple[int, int]]) -> list[Any]:
         """Return the samples for the result of `with_positions`."""
-        samples = []
+        samples: list[Any] = []
         for epoch, part in groupby(keys, lambda key: self._epoch_at(key[1])):
             if epoch != self._epoch:
                 self._start(epoch)
-            samples += fetch(self._dataset, (index for index, _ in part))
+            indices = [index for index, _ in part]
+            if reads_batches(self._dataset):
+                samples += fetch(self._dataset, (index for index, _ in keys))[len(samples) :][: len(indices)]
+            else:
+                samples += fetch(self._dataset, indices)
         return samples
 
     def _start(self, epoch: int) -> None:

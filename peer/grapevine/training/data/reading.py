@@ -103,9 +103,8 @@ def batch_reader(
         return _SequentialReader(_stream_source(dataset, options, order), collate, order, is_stream=True)
     if order is not None and options.get("num_workers", 0):
         in_workers = None if collate is default_collate else partial(_collate_copies, collate)
-        return _SequentialReader(
-            Prefetched(dataset, options, order, in_workers, epochs).take, collate, order, is_stream=False
-        )
+        ahead = Prefetched(dataset, options, order, in_workers, epochs)
+        return _SequentialReader(ahead.take, collate, order, is_stream=False, regroups=ahead.joins_blocks)
     if epochs is not None:
         return lambda indices, position: Batch.of(collate(epochs.fetch(with_positions(indices.tolist(), position))))
     if isinstance(dataset, TensorDataset) and "collate_fn" not in options:
@@ -157,30 +156,45 @@ def _stream_source(stream: IterableDataset[Any], options: Mapping[str, Any], ord
 
 
 class _SequentialReader:
-    """Reads from a source for which going back is slow. It keeps two batches, because a peer may read them again, also in parts."""
+    """Reads from a source for which going back is slow. It keeps two batches, because a peer may read them again, also in parts.
+
+    Args:
+        regroups: Whether samples may form another batch than that for which they were read.
+    """
 
     def __init__(
-        self, source: _Source, collate: Callable[[list[Any]], Any], order: SampleStream | None, *, is_stream: bool
+        self,
+        source: _Source,
+        collate: Callable[[list[Any]], Any],
+        order: SampleStream | None,
+        *,
+        is_stream: bool,
+        regroups: bool = True,
     ) -> None:
         self._source = source
         self._collate = collate
-        self._is_stream = is_stream
+        self._is_stream, self._regroups = is_stream, regroups
         self._batch_samples = order.batch_samples if order is not None else 0
         self._kept: OrderedDict[int, Any] = OrderedDict()
         self._end = 0  # the position after the newest sample
+        self._newest: list[int] = []  # the indices of the last batch
+        self._error: Exception | None = None
 
     @property
     def kept(self) -> list[Any]:
-        return [*map(unpacked, self._kept.values())]
+        return [*map(unpacked, self._kept.values())] if self._regroups else []
 
     def __call__(self, indices: Indices, position: int = 0) -> Batch:
         wanted: list[int] = indices.tolist()
         # The indices of a map-style dataset recur in the next epoch, and then need a new augmentation.
         repeated = wanted if self._is_stream else wanted[: max(self._end - position, 0)]
+        if not self._regroups and (repeated != self._newest or len(repeated) < len(wanted)):
+            repeated = []
+        self._newest = wanted
         samples = [self._kept[i] for i in itertools.takewhile(self._kept.__contains__, repeated)]
         batch = None
         if missing := wanted[len(samples) :]:
-            loaded = self._source(missing, position + len(samples))
+            loaded = self._load(missing, position + len(samples))
             batch = None if samples else loaded.batch
             samples += loaded.samples
             self._end = position + len(wanted)
@@ -191,6 +205,16 @@ class _SequentialReader:
         while len(self._kept) > 2 * self._batch_samples:
             self._kept.popitem(last=False)
         return Batch.of(_collate_copies(self._collate, [*map(unpacked, samples)]) if batch is None else batch)
+
+    def _load(self, indices: list[int], position: int) -> Loaded:
+        """Read from the source, or repeat its error. A warm-up may have ignored that, but the source has ended or lost a block."""
+        if self._error is not None:
+            raise self._error
+        try:
+            return self._source(indices, position)
+        except Exception as error:
+            self._error = error
+            raise
 
 
 def _collate_copies(collate: Callable[[list[Any]], Any], samples: list[Any]) -> Any:
