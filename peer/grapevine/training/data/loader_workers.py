@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count, islice
-from multiprocessing import parent_process
+from multiprocessing import parent_process, util
 from multiprocessing.reduction import ForkingPickler
 from operator import methodcaller
 from types import FrameType
@@ -297,4 +297,7 @@ def _exit_with_parent() -> None:
     assert parent is not None
     while parent.is_alive() and os.getppid() == first:  # `is_alive` watches a pipe, which other children may hold open
         parent.join(1.0)
-    os._exit(0)
+    try:  # this removes the semaphores of the task, about which Python would warn
+        util._run_finalizers(0)  # type: ignore[attr-defined]
+    finally:
+        os._exit(0)
