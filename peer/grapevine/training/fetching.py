@@ -1,11 +1,14 @@
 """Reads samples of a map-style dataset, with one call if it has `__getitems__`."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 from torch.utils.data import Dataset, Subset
+
+from grapevine.system.torch_internals import tree_leaves
 
 
 def fetch(dataset: Dataset[Any], indices: Iterable[int]) -> list[Any]:
@@ -19,6 +22,43 @@ def fetch(dataset: Dataset[Any], indices: Iterable[int]) -> list[Any]:
         if not _is_collated(samples, wanted, read):
             return samples
     return [dataset[i] for i in wanted]
+
+
+def fetch_with_parts(dataset: Dataset[Any], indices: list[int], size: int) -> tuple[list[Any], list[list[Any]]]:
+    """Return the samples of a batch, and those of its parts of this size.
+
+    If `__getitems__` pads to the longest sample, each part has its own padding, as in the training. With a random transform, the parts are
+    slices of the batch, because another call would return other values.
+    """
+    samples, starts = fetch(dataset, indices), range(0, len(indices), size)
+
+    def read_parts() -> list[list[Any]]:
+        return [fetch(dataset, indices[start : start + size]) for start in starts]
+
+    if (
+        reads_batches(dataset)
+        and _shapes(parts := read_parts()) != _shapes(samples)
+        and _are_equal([samples, parts], [fetch(dataset, indices), read_parts()])
+    ):
+        return samples, parts
+    return samples, [samples[start : start + size] for start in starts]
+
+
+def _leaves(samples: object) -> list[Any]:
+    """Return all values, also those in a mapping that is no dict, such as the output of a tokenizer."""
+    found = (_leaves([*each.values()]) if isinstance(each, Mapping) else [each] for each in tree_leaves(samples))
+    return [leaf for leaves in found for leaf in leaves]
+
+
+def _shapes(samples: object) -> list[object]:
+    return [each.shape if isinstance(each, Tensor | np.ndarray) else () for each in _leaves(samples)]
+
+
+def _are_equal(first: object, second: object) -> bool:
+    return _shapes(first) == _shapes(second) and all(
+        torch.equal(one, other) if isinstance(one, Tensor) else np.array_equal(one, other)
+        for one, other in zip(_leaves(first), _leaves(second), strict=True)
+    )
 
 
 def _is_collated(result: object, indices: list[int], read: Callable[[list[int]], Any]) -> bool:

@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.nn.utils.rnn import pad_sequence
-from torch.utils.data import IterableDataset, TensorDataset
+from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
 from grapevine.training.task import Batch, Task
 
@@ -293,6 +293,39 @@ class MeanWithPadding(Language):
         return F.cross_entropy(outputs.transpose(1, 2), targets, reduction="none").mean()
 
 
+class _PadsEachCall(Dataset[Any]):
+    def __init__(self, samples: list[tuple[Tensor, Tensor]], *, is_random: bool) -> None:
+        self.samples, self.is_random = samples, is_random
+
+    def __len__(self) -> int:
+        return len(self.samples)
+
+    def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
+        return self.samples[index]
+
+    def __getitems__(self, indices: list[int]) -> list[tuple[Tensor, Tensor]]:
+        tokens, labels = _padded([self.samples[i] for i in indices])
+        return [*zip(tokens * (torch.rand(tokens.shape) < 0.8) if self.is_random else tokens, labels, strict=True)]
+
+
+class PaddedByDataset(Language):
+    loader: ClassVar = {}
+
+    def train_data(self) -> Any:
+        return _PadsEachCall(super().train_data(), is_random=False)
+
+
+class PaddedAndAugmentedByDataset(Language):
+    loader: ClassVar = {}
+
+    def train_data(self) -> Any:
+        return _PadsEachCall(super().train_data(), is_random=True)
+
+
+class MeanWithPaddingOfDataset(PaddedByDataset, MeanWithPadding):
+    pass
+
+
 class TwoCounts(Language):
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         return super().loss(outputs, targets) + outputs[:, 0].square().mean()
@@ -347,8 +380,9 @@ COUNTED = (
 EQUAL = (
     *(*COUNTED, Plain, Attention, SampleWeights, RareClass, RareOwnWeights, RarePadding),
     *(Streamed, Dropout, RandomMask, MeanOfSequences, MeanOfFeatures, SortedByExpert),
+    *(PaddedByDataset, PaddedAndAugmentedByDataset),
 )
-DIFFERENT = Normalized, Contrastive, ZeroHead, MeanWithPadding, TwoCounts
+DIFFERENT = Normalized, Contrastive, ZeroHead, MeanWithPadding, MeanWithPaddingOfDataset, TwoCounts
 DOUBTFUL = (
     ClassFrequency,
     CompiledClassWeights,

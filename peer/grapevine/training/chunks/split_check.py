@@ -28,7 +28,7 @@ from grapevine.training.chunks.split_watch import HIDDEN_COUNT, SplitWatch
 from grapevine.training.data.reading import copied
 from grapevine.training.data.sampling import generator
 from grapevine.training.devices import CPU, selected
-from grapevine.training.fetching import fetch
+from grapevine.training.fetching import fetch_with_parts
 from grapevine.training.model.flat import FlatModel, Layout
 from grapevine.training.model.rollback import Rollback
 from grapevine.training.seeding import seeded
@@ -169,8 +169,9 @@ class SplitCheck:
         rng, dataset = generator(0, "split-check"), self._samples(2 * size, STREAM_SAMPLES)
         for number in range(MAX_BATCHES):
             with seeded(number, self._device):
-                samples = fetch(dataset, rng.integers(num_samples(dataset), size=size).tolist())
-            if cause := self._compare(samples, request.part_samples):
+                indices = rng.integers(num_samples(dataset), size=size).tolist()
+                samples, parts = fetch_with_parts(dataset, indices, request.part_samples)
+            if cause := self._compare(samples, parts):
                 return cause
             if len(self._compared) == CHECKED_BATCHES or (self._compared and time.monotonic() > deadline):
                 break
@@ -178,7 +179,7 @@ class SplitCheck:
             self.counter, self._watch.doubt = None, "no batch of a test had a gradient"
         return ""
 
-    def _compare(self, samples: Sequence[Any], part_samples: int) -> str:
+    def _compare(self, samples: Sequence[Any], parts: Sequence[Sequence[Any]]) -> str:
         watch = self._watch
         gradient, whole = self._gradient_of(samples, seed=0)
         if not self._compared:
@@ -188,14 +189,14 @@ class SplitCheck:
             watch.draws_low = True  # a random mask, as in `rand() < 0.15`, may have selected nothing
             return ""
         difference = gradient.to(CPU, copy=True)
-        passes = [whole, *self._subtract_parts(difference, samples, part_samples, whole)]
+        passes = [whole, *self._subtract_parts(difference, parts, whole)]
         self._compared.append(passes)
         self._queue = self._queue or _find_queue(*passes)
         if self.counter is not None and not self._is_additive(self.counter):
             others = (_counter_of(whole, term) for term in range(len(whole.terms)))
             self.counter = next(filter(self._is_additive, others), None)
             difference.copy_(self._gradient_of(samples, seed=0)[0])
-            self._subtract_parts(difference, samples, part_samples, whole)
+            self._subtract_parts(difference, parts, whole)
         error = float(difference.norm()) / norm
         if not error <= watch.rounding:
             watch.doubt = "the gradient of a test differed slightly, or was not usable"
@@ -209,11 +210,11 @@ class SplitCheck:
         self._may_be_rounding = error <= CERTAIN * watch.rounding
         return f"it differed by {100 * error:.0f} % in a test, so the loss is not a mean over independent samples or tokens"
 
-    def _subtract_parts(self, target: Tensor, samples: Sequence[Any], size: int, whole: _Pass) -> list[_Pass]:
+    def _subtract_parts(self, target: Tensor, parts: Sequence[Sequence[Any]], whole: _Pass) -> list[_Pass]:
         """Subtract the weighted gradients of a batch's parts from `target` [d], and return their passes."""
         passes, per_count = [], whole.num_samples / whole.count_by(self.counter)
-        for number, start in enumerate(range(0, len(samples), size), 1):
-            gradient, part = self._gradient_of(samples[start : start + size], seed=number)
+        for number, samples in enumerate(parts, 1):
+            gradient, part = self._gradient_of(samples, seed=number)
             if count := part.count_by(self.counter):
                 add_across(target, gradient, -per_count * count / part.num_samples)
             passes.append(part)
