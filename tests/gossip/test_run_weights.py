@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Iterable
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from grapevine.gossip.core.descent import Descent
@@ -102,6 +102,7 @@ NUMBERS = st.floats(0, 2.0**53) | st.floats(0, 2) | st.sampled_from([0.0, 1.0])
 
 @pytest.mark.slow
 @given(st.lists(st.builds(Pace, NUMBERS, NUMBERS, NUMBERS, NUMBERS, NUMBERS), min_size=1, max_size=8))
+@example([Pace(5e-324)])
 def test_any_paces_give_bounded_weights_that_preserve_the_weighted_mean(paces: list[Pace]) -> None:
     result = weigh(dict(enumerate(paces)), ring(len(paces)))
     assert 1 - 1e-9 <= result.rate_factor <= math.sqrt(len(paces)) + 1e-9

@@ -125,7 +125,7 @@ def weigh(paces: Mapping[int, Pace], links: Callable[[int], Iterable[int]]) -> R
         paces: Those of all running peers.
         links: Returns the neighbours of a peer in all rounds.
     """
-    active = {j: pace for j, pace in sorted(paces.items()) if pace.samples > 0 and pace.steps > 0}
+    active = {j: pace for j, pace in sorted(paces.items()) if min(pace.samples, pace.steps) > MIN_MASS}
     if not active:
         return RunWeights()
     fastest = max(active.values(), key=lambda pace: pace.samples)
