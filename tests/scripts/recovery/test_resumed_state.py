@@ -135,7 +135,9 @@ print(f"bias {model.bias.item():.5f}")
 def stop_after_branches(machine: Start, folder: Path, options: str, **variables: str) -> tuple[tuple[str, ...], str]:
     """Stop a run. Return its command without the script, and what its branches have set."""
     (folder / "train.py").write_text(WITH_BRANCHES)
-    words = *RUN, "--local", "2" if "dpsgd" in options else "1", *options.split()
+    # Without the barrier, a delayed peer would get the progress of the other one, and so skip a branch.
+    peers = ("--local", "2", "--closing", "barrier") if "dpsgd" in options else ("--local", "1")
+    words = *RUN, *peers, *options.split()
     stopped = machine(*words, "train.py", STOP="1", **variables)
     variables_of_run = stopped.wait_for("(?<=stop here )[{]2, 3.*\n")
     os.kill(stopped.pid, signal.SIGTERM)
