@@ -4,7 +4,7 @@ import itertools
 import math
 import random
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import networkx
@@ -24,6 +24,7 @@ from grapevine.system.exit_codes import ConfigError
 from grapevine_topology import RoundPlan
 from tests.daemon.rig import config
 from tests.nightly import nightly_except
+from tests.sim.kept_mean import assert_mean_is_kept
 from tests.virtual.trainer import SwitchableTask
 
 #: Each round has one exchange with each neighbour, of the whole model.
@@ -160,12 +161,9 @@ CLUSTERS = [
 )
 def test_random_delays_keep_the_mean_and_reach_consensus(options: dict[str, Any], seed: int) -> None:
     options = {"peers": 8, "max_rounds": 80, "seed": seed, **options}
-    run = with_equal_masses = SlowEdges(random_delays(seed), **options)
+    run = SlowEdges(random_delays(seed), **options)
     assert any(staleness for reports in run.reports for report in reports for staleness in report.mixed.values())
-    if not all(report.num_samples for reports in run.reports for report in reports):
-        # A peer that skips rounds has no mass for a while, and the mixing keeps the mean by mass.
-        with_equal_masses = SlowEdges(random_delays(seed), **options, weighting="peers")
-    torch.testing.assert_close(with_equal_masses.after.mean(0), run.before.mean(0), rtol=0, atol=1e-5)
+    assert_mean_is_kept(run, partial(SlowEdges, random_delays(seed), **options))
     # These delays do not depend on the size. So an edge mixes less while it tries slices.
     is_sliced = "mixing_order" not in options
     assert run.distance_left() < ((0.6 if is_sliced else 0.5) if options["topology"] in ("ring", "star") else 0.1)

@@ -3,7 +3,7 @@
 import random
 from collections import Counter
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from typing import Any, ClassVar
 
 import pytest
@@ -18,6 +18,7 @@ from grapevine.gossip.mixing.slice_mixing import NO_WORK, SliceMixing
 from grapevine.sim.simulator import Simulation
 from tests.daemon.rig import config
 from tests.nightly import nightly_except
+from tests.sim.kept_mean import assert_mean_is_kept
 
 D = 2000
 
@@ -215,7 +216,7 @@ def name_of(options: dict[str, Any]) -> str:
 def test_unequal_edges_keep_the_mean_and_reach_consensus(options: dict[str, Any], seed: int) -> None:
     options = {"peers": 6, "max_rounds": 120, "seed": seed, "outer_momentum": 0, **options}  # a momentum moves the mean
     run = Links(unequal_edges(seed), **options)
-    torch.testing.assert_close(run.after.mean(0), run.before.mean(0), rtol=0, atol=1e-5)
+    assert_mean_is_kept(run, partial(Links, unequal_edges(seed), **options))
     assert run.distance_left() < 0.3
 
 
