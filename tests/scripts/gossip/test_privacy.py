@@ -105,7 +105,11 @@ def test_only_the_model_leaves_a_machine(partition: str, machine: Start, tmp_pat
     assert set(sent["vector"]) == {model}
     # Calls, logs and fingerprints would travel as parts. Only the pieces of the final mean do, and the run's random id.
     parts = [each.part.data for each in messages if each.HasField("part") and not each.part.data.startswith(OF_RUN_ID)]
-    assert {(each[:1], each.partition(b"\n")[2]) for each in parts} == {(PREFIX, b""), (PREFIX, model)}
+    assert {each[:1] for each in parts} == {PREFIX}
+    pieces = {each.partition(b"\n")[2] for each in parts}
+    if partition == "iid":  # a slower peer has less weight in the mean
+        pieces -= {each for each in pieces if len(each) == 4 and 0 < struct.unpack("<f", each)[0] < 1}
+    assert pieces == {b"", model}
     assert not any(
         struct.pack(kind, SECRET) in each for kind in ("<f", "<d") for each in sent["control"] if partition == "own"
     )

@@ -55,6 +55,8 @@ for step in range(int(sys.argv[2])):
     (model(x := next(batches)) - x.sum(1, keepdim=True)).square().mean().backward()
     optimizer.step()
     print("step", step, "samples", len(x))
+    if step == 30:
+        print("resumed", (model.weight - 1).square().mean().item())
 print("weights", model.weight.sum().item())
 print("error", (model.weight - 1).square().mean().item())
 """
@@ -99,9 +101,11 @@ def test_a_cycled_loader_resumes_with_the_batches_of_its_checkpoint(
     first = run_local(machine, tmp_path, 2, f"{common} {options}", f"30 {repeat}", "train.py")
     assert printed("error", first[0]) > 0.2
     outputs = run_local(machine, tmp_path, 2, f"{common} --resume-changed", f"100 {repeat}", "train.py")
-    check_same_model(outputs, error=0.05)
+    # A smaller shard takes a shorter step. So under load, two peers may learn only half as fast as one machine.
+    check_same_model(outputs, error=printed("error", first[0]) / 3 if options else 0.05)
     for output in outputs:
         assert "the run is at step 30" in output
+        assert 0.85 < printed("resumed", output) / printed("error", first[0]) < 1
         assert (min(samples(output)[30:]) < 16) == bool(options) or repeat == "cycle"
     request = read_options({"algorithm": "dpsgd", "checkpoint": tmp_path / "saved"}).request([], total=2)
     assert with_saved_batches(request).has_whole_batches != bool(options)

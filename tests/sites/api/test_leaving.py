@@ -78,7 +78,7 @@ def test_a_site_that_has_left_can_return(engine: str, group: StartGroup) -> None
     address, options = free_address(), ENGINES[engine]
     leaver, other = (group(0, _site, number, address, options, [3.0, 2.0]) for number in range(2))
     assert not leaver.results()[0][0]
-    (back,) = group(0, _site, 0, address, options, [3.0, 2.0, 1.0, 1.5]).results()
+    (back,) = group(0, _site, 0, address, options, [3.0, 2.0, 1.0, 1.5, 1.5, 1.5]).results()
 
     assert back[0]
     assert torch.equal(back[2], other.results()[0][2])
