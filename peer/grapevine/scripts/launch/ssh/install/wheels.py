@@ -46,7 +46,8 @@ def pack(package: Distribution) -> tuple[str, bytes]:
     else:  # the engines treat code in site-packages as a library, but this is the user's own
         files, copied = _sources(package, f"{stem}.data/data/sources/{stem}/")
         in_copy = f"[os.environ[{ROOT!r}] + each for each in {copied!a}] if {ROOT!r} in os.environ else []"
-        path_file = f"import os, sys; sys.path += {in_copy}\n../../../sources/{stem}\n"
+        # Python adds the plain paths of such a file before it runs its code, but the copy must come first.
+        path_file = f"import os, sys; sys.path += {in_copy}; sys.path.append(f'{{sys.prefix}}/sources/{stem}')\n"
     if sum(path.stat().st_size for path in files.values()) > MAX_MEGABYTES * 1e6:
         raise ValueError(f"it is not from a package index, and is larger than {MAX_MEGABYTES} MB")
     tag = PURE
