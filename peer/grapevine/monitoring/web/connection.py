@@ -132,6 +132,7 @@ def _unauthorized(reason: str) -> web.Response:
     response = text_response(
         401,
         f"{reason}; add ?token= and the text of ~/.local/state/grapevine/read-token-PORT on the host of this peer\n"
+        "with --hosts, that file is in /tmp/grapevine-host-*/.state/grapevine, or below $TMPDIR\n"
         "with Compose, this command prints the token: docker exec CONTAINER cat /token/read",
     )
     response.headers["WWW-Authenticate"] = "Bearer"

@@ -377,7 +377,9 @@ def test_the_loss_of_the_first_host_causes_a_line_and_another_page(lab: Lab, exp
     wait_for_step(lab, 9, *NAMES[1:])
     lab.start(f"ip link set {slow_links.INTERFACE} down", on="alice").finish()
     run.wait_for(r"(?s)alice has not answered.*(bob|carol): web page of this peer: \S+\n")
-    page = re.findall(r"(?:bob|carol): web page of this peer: (\S+)", run.err)[-1]
+    host, page = re.findall(r"(bob|carol): web page of this peer: (\S+)", run.err)[-1]
+    (token,) = lab.home(host).glob("tmp/grapevine-host-*/.state/grapevine/read-token-9100")
+    page += f"?token={token.read_text()}"
     fetch = f"from urllib.request import *; print(build_opener(ProxyHandler({{}}), HTTPCookieProcessor()).open({page!r}).read())"
     assert "<html" in lab.start(shlex.join(["python", "-c", fetch])).finish().out
     (lab.folder / "go").touch()
