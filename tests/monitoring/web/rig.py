@@ -183,4 +183,9 @@ async def running_server(
     try:
         yield RunningServer(server, port, metrics)
     finally:
+        # asyncio leaks a connection that it accepts while its server closes, and a browser may connect at any time.
+        if listener.fileno() >= 0:
+            asyncio.get_running_loop().remove_reader(listener.fileno())
+        for _ in range(4):  # an accepted connection needs these iterations to reach the server
+            await asyncio.sleep(0)
         await server.stop()
