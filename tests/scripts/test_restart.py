@@ -7,7 +7,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from grapevine.channel.events import ClusterStarted, PageServed
+from grapevine.channel.events import ClusterStarted, FastForwarded, PageServed
 from grapevine.security.secret import private_file
 from tests.ports import free_address
 from tests.scripts.machines import PATIENCE_SECONDS, Machine, Start
@@ -91,10 +91,12 @@ def test_restarted_machines_keep_their_ids_and_form_one_run_after_all_were_kille
 @pytest.mark.timeout(900)
 def test_a_run_outlives_more_restarts_than_it_has_slots(machine: Start, command: list[str], open_end: OpenEnd) -> None:
     """The second machine stays. The other two restart together, and may take each other's slot, because they are on the same computer."""
-    started = []
-    for _ in range(3):
-        started.append(machine(*command))
-        arrival(started[-1])
+    started = [machine(*command)]
+    started[0].wait_until_ahead("^step ")
+    started.append(machine(*command))
+    started[1].wait_for_event(FastForwarded)  # before that, the weights would be lost with the first machine
+    started.append(machine(*command))
+    arrival(started[2])
     for _ in range(20):
         for number in (0, 2):
             started[number].kill()
