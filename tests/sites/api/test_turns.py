@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 import pytest
@@ -14,7 +15,17 @@ from grapevine import ClusterError, Gossip, register_state
 from grapevine.launch.addresses import free_address
 from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.unfreezing import UnfrozenGradients
-from tests.sites.api.groups import StartGroup, flat, loss_of, network, random_rows, rank, train_on, wrapped
+from tests.sites.api.groups import (
+    PATIENCE_SECONDS,
+    StartGroup,
+    flat,
+    loss_of,
+    network,
+    random_rows,
+    rank,
+    train_on,
+    wrapped,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -23,7 +34,23 @@ TWO: Final[dict[str, Any]] = {"peers": 2, "metrics_port": -1}
 RING: Final[dict[str, Any]] = {"algorithm": "ring-all-reduce"}
 
 
-def _in_epochs(address: str, seconds: float, options: dict[str, Any], total: int = TOTAL) -> dict[int, int]:
+def _slowly(step: int) -> None:
+    Path(f"slow-{step}").touch()
+    time.sleep(0.2)
+
+
+def _quickly(step: int) -> None:
+    """Stay within an epoch of the slow site, which a busy host could delay until the run has ended."""
+    time.sleep(0.02)
+    until = time.monotonic() + PATIENCE_SECONDS
+    while step >= EPOCH + max((int(each.name[5:]) for each in Path().glob("slow-*")), default=0):
+        assert time.monotonic() < until
+        time.sleep(0.02)
+
+
+def _in_epochs(
+    address: str, before_step: Callable[[int], None], options: dict[str, Any], total: int = TOTAL
+) -> dict[int, int]:
     """Return the position of the scheduler in each step."""
     optimizer, positions = SGD((model := network()).parameters(), 0.1), dict[int, int]()
     scheduler = lr_scheduler.ExponentialLR(optimizer, 0.5)
@@ -32,7 +59,7 @@ def _in_epochs(address: str, seconds: float, options: dict[str, Any], total: int
     with Gossip(model, optimizer, address, scheduler=scheduler, **TWO | options) as gossip:
         gossip.set_total(total)
         while (step := gossip.step) < total and not gossip.is_over:
-            time.sleep(seconds)
+            before_step(step)
             train_on(model, optimizer, random_rows(gossip.seed, step))
             positions[gossip.step - 1] = used[-1]
             if not len(positions) % EPOCH:
@@ -43,7 +70,7 @@ def _in_epochs(address: str, seconds: float, options: dict[str, Any], total: int
 @pytest.mark.parametrize("options", [{}, pytest.param(RING, marks=pytest.mark.nightly)], ids=["dpsgd", "ring"])
 def test_a_slow_site_reaches_the_last_epochs_of_its_schedule(options: dict[str, Any], group: StartGroup) -> None:
     address = free_address()
-    sites = [group(0, _in_epochs, address, seconds, options) for seconds in (0.02, 0.2)]
+    sites = [group(0, _in_epochs, address, pace, options) for pace in (_quickly, _slowly)]
     fast, slow = (site.results()[0] for site in sites)
     assert len(slow) < 2 * EPOCH
     assert all(position <= step // EPOCH for site in (fast, slow) for step, position in site.items())
@@ -53,7 +80,7 @@ def test_a_slow_site_reaches_the_last_epochs_of_its_schedule(options: dict[str, 
 
 def _resumed(address: str, options: dict[str, Any]) -> list[dict[int, int]]:
     options = options | {"min_peers": 1, "checkpoint": "saved"}
-    return [_in_epochs(address, 0.0, options, total) for total in (50, 55)]
+    return [_in_epochs(address, lambda step: None, options, total) for total in (50, 55)]
 
 
 @pytest.mark.nightly

@@ -348,8 +348,9 @@ class Coordination:
     def _report_progress(self, now: float) -> None:
         self._publish(self.members.own._replace(progress=self.members.own.progress + 1), now)
 
-    def publish_loop(self, loop: LoopProgress, now: float) -> None:
-        self._publish(self.members.own._replace(loop=loop), now)
+    def publish_loop(self, loop: LoopProgress, now: float, *, is_urgent: bool = False) -> None:
+        own = self.members.own
+        self._publish(own._replace(loop=loop, revision=own.revision + is_urgent), now)
 
     def publish_anomaly(self, anomaly: Anomaly | None, now: float) -> None:
         """Publish the verdict on this peer, if it has changed."""

@@ -8,17 +8,19 @@ too late, its gradient joins a later round, with the worth of a stale one.
 import asyncio
 import math
 import time
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 from grapevine.daemon.peer import Peer
 from grapevine.gossip.round_closing.grace import STRAGGLING
 from grapevine.gossip.round_closing.policies import CloseReason, ClosingPolicy, Patient, RoundView
-from grapevine.sites.channel.gossip import MixedModel, ReportRequest, StepsReport
+from grapevine.members.loop_progress import LoopProgress
+from grapevine.sites.channel.gossip import MixedModel, ReportRequest, SiteStanding, StepsReport
 from grapevine.sites.daemon.gradient_link import GradientLink
 from grapevine.sites.daemon.gradient_trainer import GradientTrainer
 from grapevine.sites.daemon.script_connection import ScriptConnection
 from grapevine.sites.daemon.script_end import other_loops
+from grapevine.sites.protocol.site_standing import scheduled_ahead
 
 #: A round is extended by at most this fraction of a step, and only for a site that is about to finish. A site plans with half of it.
 GRACE: Final = 0.25
@@ -78,6 +80,22 @@ class SiteRingLink(GradientLink):
         per_rank = sum(each.batch_size for each in known) / max(sum(each.ranks for each in known), 1) or 1.0
         own = site.batch_size or site.ranks * per_rank
         return site.weight * max([own, *(each.batch_size for each in known)]) or own
+
+    # The schedulers that count epochs follow those of the site that sets the pace, because it makes all steps.
+
+    def _standing(self, others: Mapping[int, LoopProgress]) -> SiteStanding:
+        standing, own = super()._standing(others), self.progress
+        if self._is_site or (setter := others.get(self._pace()[0])) is None:
+            return standing
+        # All sites apply each step at once, so the step in a record is usually behind this site's.
+        return standing._replace(scheduled=scheduled_ahead(own, [*others.values(), setter._replace(steps=own.steps)]))
+
+    def _publish(self, **changes: Any) -> None:
+        before = self.progress.scheduled
+        super()._publish(**changes)
+        if self.progress.scheduled != before and not self._is_site and self._pace()[0] == self._peer.peer:
+            now = asyncio.get_running_loop().time()
+            self._peer.control.coordination.publish_loop(self.progress, now, is_urgent=True)
 
     # the length of a round
 
