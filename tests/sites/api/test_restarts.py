@@ -71,13 +71,13 @@ def test_a_site_with_a_killed_rank_returns_with_the_state_of_another_layout(grou
 
 @pytest.mark.nightly
 def test_a_run_resumes_with_other_layouts_in_the_other_order(group: StartGroup) -> None:
-    def start(ranks: int, layout: str, address: str, num_own: int, folder: str) -> Group:
+    def start(ranks: int, layout: str, address: str, num_own: int | None, folder: str) -> Group:
         site = group(ranks, _site, layout, address, num_own, {"checkpoint": folder})
         _wait_for_port(site, address)
         return site
 
     address = free_address()
-    before = [start(0, "plain", address, 60, "a"), start(2, "fsdp", address, 60, "b")]
+    before = [start(0, "plain", address, None, "a"), start(2, "fsdp", address, 60, "b")]  # the slower one ends it
     assert all(site.results() for site in before)
     address = free_address()
     for site in [start(2, "ddp", address, 3, "b"), start(2, "fsdp", address, 3, "a")]:

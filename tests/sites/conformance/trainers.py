@@ -86,6 +86,7 @@ def best_checkpoint(place: Place) -> Outcome:
         model.net,
         has_stopped_early=trainer.state.global_step < 10 * STEPS,
         is_best=trainer.evaluate()["eval_loss"] <= min(losses) + 1e-6,
+        has_low_loss=min(losses) < 0.56,  # one process has 0.48
         is_saved=torch.equal(flat(best), flat(model)),
     )
 
