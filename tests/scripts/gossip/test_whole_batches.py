@@ -3,6 +3,7 @@
 import re
 import shutil
 from pathlib import Path
+from statistics import median
 from unittest.mock import Mock
 
 import pytest
@@ -60,6 +61,22 @@ for step in range(int(sys.argv[2])):
 print("weights", model.weight.sum().item())
 print("error", (model.weight - 1).square().mean().item())
 """
+#: The first site is five times faster than the others. Its argument is the learning rate.
+UNEQUAL = """
+import sys, time, torch
+
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+optimizer, loader = torch.optim.SGD(model.parameters(), float(sys.argv[2])), torch.utils.data.DataLoader(torch.randn(3200, 4), 32)
+for step, x in enumerate(loader):
+    optimizer.zero_grad()
+    (model(x) - x.sum(1, keepdim=True)).square().mean().backward()
+    time.sleep(len(x) * (0.001 if "site=0" in sys.argv else 0.005))
+    optimizer.step()
+    print("step", step, "samples", len(x))
+print("weights", model.weight.sum().item())
+print("error", (model.weight - 1).square().mean().item())
+"""
 
 
 @pytest.mark.processes
@@ -101,14 +118,33 @@ def test_a_cycled_loader_resumes_with_the_batches_of_its_checkpoint(
     first = run_local(machine, tmp_path, 2, f"{common} {options}", f"30 {repeat}", "train.py")
     assert printed("error", first[0]) > 0.2
     outputs = run_local(machine, tmp_path, 2, f"{common} --resume-changed", f"100 {repeat}", "train.py")
-    # A smaller shard takes a shorter step. So under load, two peers may learn only half as fast as one machine.
-    check_same_model(outputs, error=printed("error", first[0]) / 3 if options else 0.05)
+    check_same_model(outputs, error=0.05)
     for output in outputs:
         assert "the run is at step 30" in output
         assert 0.85 < printed("resumed", output) / printed("error", first[0]) < 1
         assert (min(samples(output)[30:]) < 16) == bool(options) or repeat == "cycle"
     request = read_options({"algorithm": "dpsgd", "checkpoint": tmp_path / "saved"}).request([], total=2)
     assert with_saved_batches(request).has_whole_batches != bool(options)
+
+
+@pytest.mark.processes
+def test_unequal_shards_of_a_complete_graph_learn_as_fast_as_one_machine(machine: Start, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(UNEQUAL)
+    alone = printed("error", machine("train.py", "site=0", "0.01").finish())
+    outputs = run_local(machine, tmp_path, 2, "--algorithm dpsgd --split loader --closing barrier", "0.01", "train.py")
+    assert median(samples(outputs[1])) <= 10
+    check_same_model(outputs, error=1.25 * alone)
+
+
+@NIGHTLY
+@pytest.mark.processes
+@pytest.mark.parametrize(("num_peers", "closing"), [(3, "barrier"), (4, "barrier"), (2, "first"), (4, "first")])
+def test_a_large_shard_does_not_diverge_with_a_rate_that_one_machine_bears(
+    num_peers: int, closing: str, machine: Start, tmp_path: Path
+) -> None:
+    (tmp_path / "train.py").write_text(UNEQUAL)
+    options = f"--algorithm dpsgd --split loader --closing {closing}"
+    check_same_model(run_local(machine, tmp_path, num_peers, options, "0.6", "train.py"), error=1e-6)
 
 
 @pytest.mark.parametrize(("options", "are_whole"), [({}, False), ({"whole_batches": True}, True)])
