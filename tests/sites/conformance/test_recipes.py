@@ -2,6 +2,7 @@
 
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 from typing import Any, Final
 
 import pytest
@@ -28,7 +29,7 @@ OWN_LOOPS: Final = (
     "gan",
     "unfrozen_backbone",
 )
-TRAINERS: Final = ("master_weights", "schedule_free", "best_checkpoint")
+TRAINERS: Final = ("master_weights", "schedule_free")
 LIGHTNING: Final = (
     "master_weights",
     "ema",
@@ -57,21 +58,24 @@ def _check_rates(site: Outcome, alone: Outcome) -> None:
             assert rate in [pytest.approx(each) for each in expected], step
 
 
+def _lost_accuracy(recipe: Recipe, folder: Path, **options: Any) -> float:
+    """Return how much less accurate the sites are than one process, and check that everything else is equal."""
+    alone, sites = _run(recipe, folder, **options)
+    assert alone.accuracy > 0.85
+    assert all(alone.facts.values())
+    assert torch.equal(sites[0].weights, sites[1].weights)
+    for each in sites:
+        assert each.facts == alone.facts
+        _check_rates(each, alone)
+    return alone.accuracy - sites[0].accuracy
+
+
 def _check(recipe: Recipe, folder: Path, algorithm: str) -> None:
     if recipe.__name__ == "unfrozen_backbone" and algorithm != "dpsgd":
         with pytest.raises(AssertionError, match=r"ClusterError: .*ring"):  # it needs all parameters at once
             _run(recipe, folder, algorithm=algorithm)
         return
-    alone, sites = _run(recipe, folder, algorithm=algorithm)
-    assert alone.accuracy > 0.85
-    assert all(alone.facts.values())
-    assert torch.equal(sites[0].weights, sites[1].weights)
-    # On a plateau of the loss, timing decides which gossip model is the best. Its accuracy is 0.86 to 0.92, so that recipe checks its loss.
-    is_on_plateau = recipe is trainers.best_checkpoint and algorithm == "dpsgd"
-    assert sites[0].accuracy > alone.accuracy - (2 * MARGIN if is_on_plateau else MARGIN)
-    for each in sites:
-        assert each.facts == alone.facts
-        _check_rates(each, alone)
+    assert _lost_accuracy(recipe, folder, algorithm=algorithm) < MARGIN
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
@@ -95,12 +99,42 @@ def test_a_site_that_stops_early_gets_the_mean_of_that_moment(ends_run: bool, tm
     assert torch.equal(stopped.weights, other.weights) == ends_run
 
 
+@pytest.mark.nightly
 @pytest.mark.scripts
 @pytest.mark.usefixtures("frameworks")
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-@pytest.mark.parametrize("name", nightly_except(TRAINERS, "best_checkpoint"))
+@pytest.mark.parametrize("name", TRAINERS)
 def test_a_trainer_gets_the_result_of_one_process(name: str, algorithm: str, tmp_path: Path) -> None:
     _check(getattr(trainers, name), tmp_path, algorithm)
+
+
+@pytest.mark.nightly
+@pytest.mark.scripts
+@pytest.mark.usefixtures("frameworks")
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+def test_with_mean_gradients_the_best_checkpoint_is_as_good_as_that_of_one_process(
+    algorithm: str, tmp_path: Path
+) -> None:
+    options = {"mix_gradients": True} if algorithm == "dpsgd" else {}
+    assert _lost_accuracy(trainers.best_checkpoint, tmp_path, algorithm=algorithm, **options) < MARGIN
+
+
+@pytest.mark.scripts
+@pytest.mark.usefixtures("frameworks")
+def test_with_default_options_the_sites_agree_on_a_good_checkpoint(tmp_path: Path) -> None:
+    """Each Adam sees other classes, so the loss falls later, to a plateau. There, timing decides which checkpoint is the best."""
+    assert _lost_accuracy(trainers.best_checkpoint, tmp_path) < 2 * MARGIN
+
+
+@pytest.mark.nightly
+@pytest.mark.scripts
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("frameworks")
+def test_with_default_options_the_best_checkpoint_is_within_the_margin_on_average(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    lost = [_lost_accuracy(trainers.best_checkpoint, tmp_path_factory.mktemp("run")) for _ in range(5)]
+    assert fmean(lost) < MARGIN, lost
 
 
 @pytest.mark.scripts
