@@ -42,7 +42,8 @@ def test_a_peer_is_killed_at_the_set_time_and_the_others_continue(grapevine: Gra
     assert all(peer["rounds"] == 25 for peer in report["peers"])
     assert report["lost"].keys() == {"2"}
     for peer in report["peers"]:
-        assert bool(peer["edges_lost"]) == (peer["peer"] in (1, 3))
+        # No peer waits at the end. So the last exchanges of a slower one are stale, because its neighbours have finished.
+        assert bool(peer["edges_lost"].keys() - {"stale"}) == (peer["peer"] in (1, 3))
 
 
 @pytest.mark.slow
