@@ -185,6 +185,9 @@ def _enter(words: list[str], folder: Path, log: Path, variables: Mapping[str, st
     subprocess.Popen = _Forked  # type: ignore[misc]
     if words[0] in ("run", "grapevine"):
         words = words[words[0] == "grapevine" :]
+        # `_Forked` restarts a script while gRPC runs. Its threads must not revive there, because they abort without their descriptors.
+        if words[:1] == ["run"]:
+            variables = {**variables, "GRPC_ENABLE_FORK_SUPPORT": "0"}
         run_as_program(lambda: runpy.run_module("grapevine", run_name="__main__"), ["grapevine", *words], variables)
     sys.path.insert(0, str(Path(words[0]).resolve().parent))
     run_as_program(lambda: runpy.run_path(words[0], run_name="__main__"), words, variables)
