@@ -11,6 +11,8 @@ Tasks and scripts run the same round, which MATCHA shares (`run_round` in gossip
 step on its own copy of the model, so the round adds its displacement.
 """
 
+import math
+
 from grapevine.gossip.core.algorithm import RoundGenerator
 from grapevine.gossip.core.catching_up import mixing_rate
 from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, run_round
@@ -26,4 +28,10 @@ class DPSGD(GossipAlgorithm):
         return mixing_rate(self.state)
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
-        return run_round(self, plan)
+        update = yield from run_round(self, plan)
+        size = 1 + len(plan.neighbors)
+        is_mean = (
+            self._mixes_whole_updates and not update.lost and all(math.isclose(each, 1 / size) for each in plan.weights)
+        )
+        self.num_averaged = size if is_mean else 0
+        return update

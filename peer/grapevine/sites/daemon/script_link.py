@@ -344,23 +344,17 @@ class ScriptLink:
             num_peers = 1 + len(other_loops(self._peer.control))
             weight = num_peers * (report.fraction if report.fraction < 1 else 1 / self.share.num_peers)
             # A global average allows any weights. Otherwise a weight above 1 raises the peer's own learning rate, and it can diverge.
-            weight = weight if self._has_global_average(num_peers) else min(weight, 1.0)
+            algorithm = self._peer.parts.algorithm
+            is_global = algorithm.sums_gradients or (
+                config.closing == "barrier" and algorithm.num_averaged == num_peers
+            )
+            weight = weight if is_global else min(weight, 1.0)
 
         def add() -> bool:
             is_full = report.is_full and trainer.is_open and report.round_id == trainer.round_id
             return trainer.add(report._replace(rates=self._common_rates or report.rates), weight, is_last=is_full)
 
         return await self._peer.runner.off_loop(add)
-
-    def _has_global_average(self, num_peers: int) -> bool:
-        """Return whether each round ends with the mean of the updates of all `num_peers` peers."""
-        peer, algorithm = self._peer, self._peer.parts.algorithm
-        if peer.config.algorithm != "dpsgd" or peer.config.closing != "barrier":
-            return algorithm.sums_gradients
-        if algorithm.state.plan.mixing_order.value != "step-first" or algorithm.state.wire.name.keeps_replicas:
-            return False
-        weights = peer.parts.schedule.plan(peer.control.round, peer.peer).weights
-        return len(weights) == num_peers - 1 and all(math.isclose(each, 1 / num_peers) for each in weights)
 
     def _site_weight(self) -> float:
         limit = math.inf if self._peer.parts.algorithm.sums_gradients else MAX_OWN_WEIGHT
