@@ -202,7 +202,8 @@ def _site(number: int, kind: str, layout: str, address: str, options: dict[str, 
             if count == TOTAL - 5 and not is_late:
                 with gossip.mean():
                     found["mean"] = flat(model)
-            time.sleep(0.1 * is_late)  # in a ring, the late site must apply missed steps faster than they come
+            # In a ring, the late site must apply missed steps faster than they come. So the first one slows down until that is so.
+            time.sleep(is_late * (0.1 if number else min(max(0.1, 0.01 * (count - 2 * TOTAL)), 1.0)))
             if is_late and number and count == TOTAL:
                 gossip.end_run()
         found["own ema"] = flat(ema.module)
