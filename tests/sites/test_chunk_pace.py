@@ -8,9 +8,9 @@ from typing import Final
 
 import pytest
 
-from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.loop_progress import SKETCH_WORDS, LoopProgress
 from grapevine.sites.channel.gossip import Pacemaker
-from grapevine.sites.protocol.chunk_pace import ChunkPace, Pacemakers
+from grapevine.sites.protocol.chunk_pace import MAX_AWAITED, ChunkPace, Pacemakers
 from grapevine.sites.protocol.site_standing import highest_step
 
 N: Final = 8
@@ -42,7 +42,7 @@ class _Site:
             others = {j: each._record(now - latency) for j, each in enumerate(sites) if each is not self}
             self.step = max(self.step + 1, highest_step(LoopProgress(), others.values()))
             self._records.append((now, own := LoopProgress(steps=self.step, step_seconds=pace.step_seconds)))
-            pace.begin_step(self.step, pacemakers.fastest(own, others, now, 1.0), now)
+            pace.begin_step(self.step, pacemakers.find(own, others, now, 1.0), now)
 
     def between(self, start: float, stop: float = SECONDS) -> list[int]:
         return [count for at, count in self.counts if start <= at < stop]
@@ -111,7 +111,37 @@ def test_an_absurd_record_gives_a_valid_count(seconds: float) -> None:
     for _ in range(3):
         pace.add_loop(1.0, 1.0)
         pace.end_step(1.0, 1.0)
-    found = Pacemakers().fastest(LoopProgress(), {1: LoopProgress(steps=2**53, step_seconds=seconds)}, 0.0, 1.0)
+    found = Pacemakers().find(LoopProgress(), {1: LoopProgress(steps=2**53, step_seconds=seconds)}, 0.0, 1.0)
     assert isinstance(found, Pacemaker)
     pace.begin_step(3, found, 0.0)
     assert 1 <= pace.num_chunks(N) <= N
+
+
+def _with_classes(seconds: float, word: int) -> LoopProgress:
+    return LoopProgress(step_seconds=seconds, classes=(word,) * SKETCH_WORDS)
+
+
+def test_with_different_classes_all_sites_await_the_slowest_one_and_run_all_chunks() -> None:
+    """That includes a site with the classes of the slowest one. Otherwise it would outweigh the sites that wait."""
+    others = {1: _with_classes(0.1, 0xFFFF), 2: _with_classes(4.0, 0)}
+    found = Pacemakers().find(_with_classes(1.0, 0), others, 0.0, 1.0)
+    assert found == Pacemaker(4.0, 0, 0.0, is_awaited=True)
+    assert Pacemakers().find(_with_classes(1.0, 0), others | {1: _with_classes(0.1, 1)}, 0.0, 1.0) == (0.1, 0, 0, False)
+
+    pace = ChunkPace()
+    for _ in range(3):
+        pace.add_loop(40.0, 1.0)
+        pace.end_step(40.0, 1.0)
+    pace.begin_step(3, found, 0.0)
+    assert pace.num_chunks(N) == N
+
+
+def test_the_sites_stop_waiting_when_the_one_with_other_classes_leaves_its_loop() -> None:
+    others = {1: _with_classes(0.1, 0xFFFF)._replace(num_left=1), 2: _with_classes(4.0, 0)}
+    assert Pacemakers().find(_with_classes(1.0, 0), others, 0.0, 1.0) == Pacemaker(4.0, 0, 0.0, is_awaited=False)
+
+
+def test_the_wait_for_different_classes_has_a_bound_and_ends_if_that_site_stalls() -> None:
+    pacemakers, own = Pacemakers(), _with_classes(0.1, 0)
+    assert pacemakers.find(own, {1: _with_classes(2.0**53, 0xFFFF)}, 0.0, 1.0) == (MAX_AWAITED, 0, 0.0, True)
+    assert pacemakers.find(own, {1: _with_classes(1.0, 0xFFFF)}, 60.0, 1.0) is None

@@ -69,6 +69,7 @@ class SpeedupMeter:
         num_making_steps: The number of peers that currently train.
         num_missing: The number of samples that were dropped from their batches.
         has_unequal_sites: Whether the sites of a federated run have different amounts of data.
+        awaits_slowest: Whether this site keeps the pace of a much slower one, because the sites have different classes.
         has_copied: Whether this peer loaded the state of another peer.
         round_trip: The round-trip time to the farthest peer in seconds, or 0 if it is unknown.
         edge_advice: The message about a slow gossip edge, for which the steps do not wait, or "".
@@ -92,7 +93,7 @@ class SpeedupMeter:
         self.num_peers = 1
         self.num_making_steps = 1
         self.num_missing = 0.0
-        self.has_unequal_sites = False
+        self.has_unequal_sites = self.awaits_slowest = False
         self.is_unshardable = False  # whether the batches turned out to be unshardable
         self.is_whole = is_whole
         self.has_copied = False
@@ -282,6 +283,8 @@ class SpeedupMeter:
             return "", ""
         if self.has_unequal_sites:
             return "slower", "the sites have different amounts of data, and the largest one sets the pace"
+        if self.awaits_slowest:
+            return "slower", "the sites have different classes, so the slowest one sets the pace"
         if any(self._share.link_seconds):
             return "gradients", slow_link_message(min(filter(None, self._share.link_seconds)), self.fix)
         if self.is_unshardable:

@@ -72,8 +72,9 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
             return copy_with(loader, **self._data.rotated_parts(loader, self._ahead))
         return self._data.rotated_stream(loader)
 
-    def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+    def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, *_: Any) -> None:
         if self.gossip is not None and self._is_open:
+            self._data.see_batch(batch)
             self._averages.follow_epochs(self.gossip.step)
 
     def on_before_backward(self, trainer: Any, module: Any, loss: Tensor) -> None:

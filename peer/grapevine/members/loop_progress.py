@@ -13,6 +13,8 @@ MAX_SCHEDULERS: Final = 8
 ENDLESS: Final = MAX_COUNT
 #: The maximum number of rounds by which a site may be ahead of another live site (sites/protocol/lockstep.py).
 LEAD: Final = 2
+#: The length of `LoopProgress.classes`.
+SKETCH_WORDS: Final = 8
 
 
 class Reason(IntEnum):
@@ -86,6 +88,7 @@ class LoopProgress(NamedTuple):
     is_open: bool = False
     stall: int = 0
     scheduled: tuple[int, ...] = ()
+    classes: tuple[int, ...] = ()
 
     @property
     def lengths(self) -> Lengths:
@@ -100,6 +103,7 @@ class LoopProgress(NamedTuple):
     def is_valid(self) -> bool:
         numbers = (*self.rates, *self.base_rates, *(each for each in self if not isinstance(each, tuple)))
         fits = max(len(self.rates), len(self.base_rates)) <= MAX_RATES and len(self.scheduled) <= MAX_SCHEDULERS
+        fits &= len(self.classes) in (0, SKETCH_WORDS)
         return fits and all(0 <= number <= MAX_COUNT for number in (*numbers, *self.scheduled))
 
 

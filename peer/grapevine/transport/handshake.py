@@ -20,7 +20,7 @@ from grapevine.transport.message_stream import Bytes
 from grapevine.transport.model_difference import TensorFacts, first_difference, unpack
 from grapevine.wire import gossip_pb2 as wire
 
-PROTOCOL: Final = 37
+PROTOCOL: Final = 38
 """The version of the protocol between peers. Two peers can connect only if they have the same version."""
 
 MAX_CONTROL_BYTES: Final = 64 * 1024

@@ -1913,6 +1913,7 @@ class LoopProgress(_message.Message):
     IS_OPEN_FIELD_NUMBER: _builtins.int
     STALL_FIELD_NUMBER: _builtins.int
     SCHEDULED_FIELD_NUMBER: _builtins.int
+    CLASSES_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """The round of the member at this time; 0 without common rounds."""
     steps: _builtins.int
@@ -1996,6 +1997,10 @@ class LoopProgress(_message.Message):
     def scheduled(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For `grapevine.Gossip`: the positions of at most 8 schedulers that do not count steps. Bits 32 to 47 of each identify the scheduler."""
 
+    @_builtins.property
+    def classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """With a shared dataset: 256 bits that stand for the frequencies of its classes, as in sites/protocol/classes.py. Empty: unknown."""
+
     def __init__(
         self,
         *,
@@ -2038,10 +2043,11 @@ class LoopProgress(_message.Message):
         is_open: _builtins.bool = ...,
         stall: _builtins.int = ...,
         scheduled: _abc.Iterable[_builtins.int] | None = ...,
+        classes: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_rates", b"base_rates", "batch_size", b"batch_size", "began", b"began", "checksum", b"checksum", "claim", b"claim", "counts_epochs", b"counts_epochs", "epoch", b"epoch", "first_sample", b"first_sample", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_open", b"is_open", "is_skipping", b"is_skipping", "keeps_training", b"keeps_training", "learning_rate", b"learning_rate", "max_stride", b"max_stride", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "ranks", b"ranks", "rates", b"rates", "reason", b"reason", "resumed_at", b"resumed_at", "round", b"round", "rounds", b"rounds", "scheduled", b"scheduled", "size", b"size", "speed", b"speed", "stall", b"stall", "step_seconds", b"step_seconds", "steps", b"steps", "stride", b"stride", "total", b"total", "trained", b"trained", "untrained", b"untrained", "wants_mean", b"wants_mean"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_rates", b"base_rates", "batch_size", b"batch_size", "began", b"began", "checksum", b"checksum", "claim", b"claim", "classes", b"classes", "counts_epochs", b"counts_epochs", "epoch", b"epoch", "first_sample", b"first_sample", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_open", b"is_open", "is_skipping", b"is_skipping", "keeps_training", b"keeps_training", "learning_rate", b"learning_rate", "max_stride", b"max_stride", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "ranks", b"ranks", "rates", b"rates", "reason", b"reason", "resumed_at", b"resumed_at", "round", b"round", "rounds", b"rounds", "scheduled", b"scheduled", "size", b"size", "speed", b"speed", "stall", b"stall", "step_seconds", b"step_seconds", "steps", b"steps", "stride", b"stride", "total", b"total", "trained", b"trained", "untrained", b"untrained", "wants_mean", b"wants_mean"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

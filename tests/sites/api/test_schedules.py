@@ -63,7 +63,7 @@ class Site:
         replica = Replica(model, self.optimizers)
         own = Mock(ring=None, daemon=None, mixes_gradients=False, ranks=Ranks(), replica=replica, leader=self._leader)
         own.states.has_objects, own.signals.held = False, 0
-        self.loop = LoopSteps(model, own, self.position, Mock(), Mock(), Mock())
+        self.loop = LoopSteps(model, own, self.position, Mock(new_classes=tuple), Mock(), Mock())
 
     def _before_step(self, optimizer: SGD, number: int) -> None:
         if not number:

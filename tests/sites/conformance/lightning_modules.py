@@ -1,6 +1,7 @@
 """Recipes with Lightning."""
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -30,7 +31,8 @@ def _fit(
 ) -> Outcome:
     import lightning
 
-    sites = place.callbacks(for_lightning)
+    # The step of the slow site must jump, although it has other classes.
+    sites = place.callbacks(partial(for_lightning, compare_classes=slowdown == 1))
 
     class Module(lightning.LightningModule):  # type: ignore[misc]
         def __init__(self) -> None:

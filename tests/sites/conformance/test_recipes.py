@@ -108,7 +108,6 @@ def test_a_trainer_gets_the_result_of_one_process(name: str, algorithm: str, tmp
     _check(getattr(trainers, name), tmp_path, algorithm)
 
 
-@pytest.mark.nightly
 @pytest.mark.scripts
 @pytest.mark.usefixtures("frameworks")
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
@@ -124,6 +123,13 @@ def test_with_mean_gradients_the_best_checkpoint_is_as_good_as_that_of_one_proce
 def test_with_default_options_the_sites_agree_on_a_good_checkpoint(tmp_path: Path) -> None:
     """Each Adam sees other classes, so the loss falls later, to a plateau. There, timing decides which checkpoint is the best."""
     assert _lost_accuracy(trainers.best_checkpoint, tmp_path) < 2 * MARGIN
+
+
+@pytest.mark.nightly
+@pytest.mark.scripts
+@pytest.mark.usefixtures("frameworks")
+def test_the_best_checkpoint_knows_the_classes_of_a_much_slower_site(tmp_path: Path) -> None:
+    assert _lost_accuracy(partial(trainers.best_checkpoint, slowdown=8, patience=15), tmp_path) < 2 * MARGIN
 
 
 @pytest.mark.nightly

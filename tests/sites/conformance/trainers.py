@@ -70,14 +70,14 @@ def schedule_free(place: Place) -> Outcome:
     return place.outcome(model.net)
 
 
-def best_checkpoint(place: Place) -> Outcome:
+def best_checkpoint(place: Place, slowdown: int = 2, patience: int = 5) -> Outcome:
     """The model overfits noisy labels, and one site is slower."""
     import transformers
 
-    model = Classifier(place, slowdown=2)
+    model = Classifier(place, slowdown)
     labels = torch.where(torch.rand(len(Y)) < 0.3, (Y + 2 * torch.randint(1, 3, Y.shape)) % 6, Y)
     when = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True}
-    stopping = transformers.EarlyStoppingCallback(5)
+    stopping = transformers.EarlyStoppingCallback(patience)
     options = {"max_steps": 20 * STEPS, "learning_rate": 0.01}
     trainer = _train(place, model, callbacks=[stopping], labels=labels, num_rows=320, **when, **options)
     (best := Classifier(place)).load_state_dict(load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors"))

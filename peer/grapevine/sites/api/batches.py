@@ -1,6 +1,6 @@
 """The iterator of `Gossip.batches`. It reads *passes*: epochs of a map-style dataset, or shares of a stream (shares.py)."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol
@@ -60,9 +60,11 @@ class Batches(Iterator[Any]):
 
     Args:
         step: The step at which this site has entered the run. Without a saved state, the position is estimated from it.
+        see: Is called with each batch that the loop gets.
     """
 
-    def __init__(self, data: Any, reader: Reader, step: int = 0) -> None:
+    def __init__(self, data: Any, reader: Reader, step: int = 0, see: Callable[[Any], object] = id) -> None:
+        self._see = see
         if type(data) in (list, tuple):
             data = DataLoader(data, None, collate_fn=_unchanged)
         if not isinstance(data, Iterable) or isinstance(data, str | Mapping):
@@ -99,6 +101,7 @@ class Batches(Iterator[Any]):
             self._ahead, num_discarded = max(self._ahead - 1, 0), num_discarded + 1
             if not is_skipped:
                 self._num_drawn += 1
+                self._see(batch)
                 return batch
 
     def _open(self) -> Iterator[Any]:

@@ -36,7 +36,11 @@ class EagerHooks:
 
     def _attach_again(self) -> None:
         """Leave out the modules whose other hooks the compiler may have traced."""
-        self._attach(each for each in self._modules if each in self._has_run or not getattr(each, PRE_HOOKS))
+        self._attach(
+            each
+            for each in self._modules
+            if each in self._has_run or all(isinstance(hook, _Hook) for hook in getattr(each, PRE_HOOKS).values())
+        )
 
     def _detach(self) -> None:
         while self._handles:

@@ -73,6 +73,10 @@ class Gossip:
             already training takes precedence, also with its weights.
         same_batches: Whether the sites may train on the same batches. By default, `steps` or else the first step mixes `seed` into the
             global generators of `random`, numpy and torch, and a site stops if its first batches still equal those of the others.
+        compare_classes: Whether to compare the class labels in this site's first batches with those of the others. If their frequencies
+            differ strongly at any two sites, all keep the pace of the slowest one while those two train. The labels follow the first item
+            of a batch from `batches` or Lightning, or have a key such as `labels` there or in the call of the model. It has no effect
+            with `same_batches`, or with the `closing` `"barrier"` or `"none"`.
         config: TOML file with options. Keyword arguments take precedence over it.
         **options: Those of `grapevine.join` for gossip, such as `peers`, `secret_file`, `local_steps` or `checkpoint`. The default
             `algorithm` is `"dpsgd"`. With `"ring-all-reduce"`, all sites apply the same mean gradient, so they keep the same weights.
@@ -114,6 +118,7 @@ class Gossip:
         weight: float | None = None,
         step: int = 0,
         same_batches: bool = False,
+        compare_classes: bool = True,
         config: str | Path | None = None,
         **options: Any,
     ) -> None:
@@ -130,7 +135,7 @@ class Gossip:
         self._facts = SiteFacts(batch_size=batch_size or 0, weight=float(weight or 0))
         self._site = self._seed = 0
         self._state: Literal["new", "training", "showing the mean", "ended", "closed"] = "new"
-        self._has_mean, self._is_same = False, same_batches
+        self._has_mean, self._is_same, self._compares_classes = False, same_batches, compare_classes
         self._is_final = False
         self._early_total: float | None = None  # from before the block
         self._cleanup, self._pid = ExitStack(), os.getpid()
@@ -181,6 +186,8 @@ class Gossip:
             print_warning(f"the scheduler is {lead} steps ahead of the run, and can't go back; create a new one")
         self._data = SiteData(model, own.ranks, request, joined, step, self._seed, is_same=self._is_same)
         cleanup.callback(self._data.close)
+        if self._compares_classes:
+            self._data.count_classes()
         self._loop = LoopSteps(model, own, position, self._data, self._require_training, self._leave)
         cleanup.callback(self._loop.close)
         self._end = OwnEnd(own, position)
@@ -271,7 +278,7 @@ class Gossip:
                 whole batch, pass a list with the tokens of each chunk instead.
 
         Yields:
-            The index of the chunk. With `closing="barrier"`, all chunks run.
+            The index of the chunk. With `closing="barrier"`, or if the sites have different classes, all chunks run.
         """
         self._require_training("chunks()")
         return self._loop.chunks.run(sizes_of(chunks))

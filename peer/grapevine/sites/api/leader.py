@@ -11,6 +11,7 @@ from torch.optim import LBFGS, Optimizer
 
 from grapevine.allreduce.pending import ABSENT, PRESENT
 from grapevine.gossip.core.descent import descent_of, normalizes_steps
+from grapevine.gossip.round_closing.grace import PACE
 from grapevine.members.loop_progress import Reason
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.problem import Problem
@@ -58,6 +59,10 @@ PROGRESS_SECONDS: Final = 1.0
 OTHER_RATES: Final = (
     "the sites have different learning rates at the same step, which pulls the model towards one of them; give all sites "
     "the same schedule and number of steps, and change the rate only by a scheduler of torch.optim.lr_scheduler"
+)
+OTHER_CLASSES: Final = (
+    "the sites have different classes, so they keep the pace of the slowest one. Give each site all data and shuffle it, or pass "
+    'partition="own", which is more accurate for such data. If each site does get all classes later, pass compare_classes=False'
 )
 OLDER_RUN: Final = (
     "the run began without this site and is at step {}, so its weights replace those of step {} that this site has loaded. To "
@@ -110,10 +115,12 @@ class Leader:
 
     Attributes:
         facts: What the other sites learn about this one.
+        is_stopping: Returns whether a signal waits for the end of the step.
     """
 
     plan = SitePlan()
     _problem: Problem | None = None
+    _stepped_at = 0.0
 
     def __init__(self, daemon: DaemonConnection, request: ClusterRequest, parts: SiteParts, facts: SiteFacts) -> None:
         self.steps, self.facts = 0, facts
@@ -124,6 +131,7 @@ class Leader:
         self._loss, self._progress_at, self._scales = math.nan, 0.0, RateScales()
         self._warn_once = cache(print_warning)
         self._work = StepWork()  # the share of the last step, and the chunks since the last report
+        self.is_stopping: Callable[[], object] = lambda: False
         daemon.on_lost = _raise_lost
 
     def begin(self, step: int) -> tuple[Joined, MixedModel, bool]:
@@ -242,6 +250,7 @@ class Leader:
         self.steps, site, is_first = steps, self._site, not self._times.pace.num_steps
         self._num_own, self._last_own = self._num_own + 1, steps
         self._replica.check_shapes(self._model)
+        self._await_pacemaker()
         site.has_update = not self.skips
         self._scales.add_step(site.reply, self._work.share if self._request.weights_samples else 1.0)
         samples = self._work.share * (self.facts.batch_size or self.facts.ranks)
@@ -254,6 +263,14 @@ class Leader:
         self._report_progress(steps, total)
         return site.reply
 
+    def _await_pacemaker(self) -> None:
+        """Let this step take as long as those of the slowest site, if the sites have different classes."""
+        since = time.monotonic()
+        if (seconds := self._stepped_at + self._site.reply.standing.awaited_seconds - since) > 0 and not self.skips:
+            self._daemon.pause(seconds, unless=self.is_stopping)
+            self._times.add_wait(time.monotonic() - since, 1, 0)
+        self._stepped_at = time.monotonic()
+
     def _report_progress(self, steps: int, total: float) -> None:
         if (now := time.monotonic()) >= self._progress_at:
             self._progress_at = now + PROGRESS_SECONDS
@@ -261,6 +278,10 @@ class Leader:
             self._daemon.send(ProgressReport(devices_text(self._model.parameters), *progress))
             if self._site.reply.standing.has_other_rates:
                 self._warn_once(OTHER_RATES)
+            if (standing := self._site.reply.standing).pacemaker is not None:
+                self._times.pace.awaits_slowest = standing.awaited_seconds > PACE * self.facts.step_seconds
+            if standing.awaited_seconds:
+                self._warn_once(OTHER_CLASSES)
 
     @restarting
     def show_mean(self, steps: int, seconds: float, *, is_budgeted: bool = False) -> bool:

@@ -210,6 +210,8 @@ class LoopSteps:
             own.describe_batches(work.started, is_compared=self._data.is_compared)
         if work.started and not own.ranks.rank:
             own.leader.note_chunks(work, self.chunks.pace)
+            if classes := self._data.new_classes():
+                own.leader.update_facts(classes=classes)
         may_wait = self._is_iterating and own.states.has_objects and own.ring is None
         self._exchange(was_over=was_over, may_wait=may_wait and not (was_over or self._is_exchange_due))
 

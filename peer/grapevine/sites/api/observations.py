@@ -3,11 +3,12 @@
 import zlib
 from collections import deque
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, TypeGuard
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.func import debug_unwrap
 
 from grapevine.balancing.medians import median_low
 from grapevine.sites.api.eager_hooks import EagerHooks
@@ -37,7 +38,7 @@ class FirstBatches:
     def _see(self, module: nn.Module, args: Any, options: Any) -> None:
         if not torch.is_grad_enabled():
             return
-        inputs = [*filter(_is_batch, tree_leaves((args, options)))]
+        inputs = [*filter(is_batch, tree_leaves((args, options)))]
         if not inputs or self._first not in (None, module):
             return
         if not self._size or len(self._inputs) < NUM_MEASURED:
@@ -88,10 +89,11 @@ def _sum_of_samples(batch: Tensor) -> int:
     return int((((values.view(np.uint32) * factors).sum(axis=1) % MODULUS) ** 2 % MODULUS).sum())
 
 
-def _is_batch(value: object) -> bool:
+def is_batch(value: object) -> TypeGuard[Tensor]:
+    """Return whether a value is a plain tensor with samples. One inside `vmap` has no values that can be read."""
     if not isinstance(value, Tensor) or type(value) is not Tensor or value.is_nested:
         return False
-    return value.layout is torch.strided and value.dim() > 0 and value.numel() > 0
+    return value.layout is torch.strided and 0 < value.dim() == debug_unwrap(value).dim() and value.numel() > 0
 
 
 class Losses:

@@ -14,6 +14,7 @@ from torch import nn
 from grapevine.checkpoints.registered import register_state
 from grapevine.options.request import ClusterRequest
 from grapevine.sites.api.batches import Batches, Reader
+from grapevine.sites.api.class_counts import ClassCounts
 from grapevine.sites.api.loaders import rotated_parts, rotated_stream
 from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.replica import refusal
@@ -58,6 +59,7 @@ class SiteData:
         self._reader = Reader(self.share or Share(0, 1), *data_rank(model, ranks), order_seed, own_seed)
         self._iterators: dict[int, tuple[object, Batches]] = {}
         self._has_begun = False
+        self._classes: ClassCounts | None = None
 
     @property
     def is_compared(self) -> bool:
@@ -83,12 +85,28 @@ class SiteData:
     def batches(self, data: object) -> Batches:
         """Return the one iterator of this data."""
         if id(data) not in self._iterators:
-            batches = Batches(data, self._reader, self._step)
+            batches = Batches(data, self._reader, self._step, self.see_batch)
             register_state(STATE_NAME.format(len(self._iterators)), batches)
             self._iterators[id(data)], self.is_divided = (data, batches), True
         return self._iterators[id(data)][1]
 
+    def count_classes(self) -> None:
+        """Begin to count the classes on rank 0, if the sites divide common data."""
+        if self.share is not None and not self._ranks.rank:
+            self._classes = ClassCounts(self._model)
+
+    def see_batch(self, batch: object) -> None:
+        """Count the classes of a training batch."""
+        if self._classes is not None:
+            self._classes.add(batch, source=self)
+
+    def new_classes(self) -> tuple[int, ...]:
+        """End a step with a batch. Return the sketch of the classes if that step has completed it."""
+        return () if self._classes is None else self._classes.end_step()
+
     def close(self) -> None:
+        if self._classes is not None:
+            self._classes.close()
         for number in range(len(self._iterators)):
             register_state(STATE_NAME.format(number), None)
         self._iterators = {}

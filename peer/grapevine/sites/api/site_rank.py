@@ -95,6 +95,7 @@ class SiteRank:
             self.leader = (
                 self.ring.make_leader(daemon, parts, facts) if self.ring else Leader(daemon, request, parts, facts)
             )
+            self.leader.is_stopping = lambda: self.signals.held
 
     def _start_daemon(self, arguments: Sequence[Any], cleanup: ExitStack) -> ClusterRequest:
         process, listener, request = start_daemon(

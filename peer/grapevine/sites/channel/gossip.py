@@ -72,7 +72,7 @@ class SiteFacts(NamedTuple):
         weight: The factor for its updates, if the user has set it; otherwise 0.
         step_seconds: The usual duration of a step with all chunks; 0 if unknown.
         finished: The fraction of its recent batches that it has finished; None if it has no chunks.
-        total, claim, stall, scheduled: See `LoopProgress`.
+        total, claim, stall, scheduled, classes: See `LoopProgress`.
     """
 
     ranks: int = 0
@@ -85,6 +85,7 @@ class SiteFacts(NamedTuple):
     claim: int = 0
     stall: int = 0
     scheduled: tuple[int, ...] = ()
+    classes: tuple[int, ...] = ()
 
     @property
     def has_whole_batches(self) -> bool:
@@ -107,11 +108,15 @@ class ShiftFound(NamedTuple):
 
 
 class Pacemaker(NamedTuple):
-    """The fastest other site. It needs `seconds` for a step, and had completed `step` at the time `at` of this host's monotonic clock."""
+    """Another site, which needs `seconds` for a step, and had completed `step` at the time `at` of this host's monotonic clock.
+
+    It is the fastest one. If the sites have different classes, it is the slowest one instead, and `is_awaited`.
+    """
 
     seconds: float
     step: int
     at: float
+    is_awaited: bool = False
 
 
 class SiteStanding(NamedTuple):
@@ -124,7 +129,7 @@ class SiteStanding(NamedTuple):
         rate_factor: The run's factor of the learning rate.
         has_same_batches: Whether at least half of the others began with the same batches.
         has_other_rates: Whether another site has used a different learning rate at the same step.
-        pacemaker: The site whose pace the chunks keep; None if all of them run.
+        pacemaker: The site whose pace this one keeps; None if it keeps its own.
         num_sites: One more than their highest id.
         scheduled: The positions of the schedulers at the sites that are ahead, as in `LoopProgress`.
     """
@@ -138,6 +143,11 @@ class SiteStanding(NamedTuple):
     pacemaker: Pacemaker | None = None
     num_sites: int = 0
     scheduled: tuple[int, ...] = ()
+
+    @property
+    def awaited_seconds(self) -> float:
+        """How long each step must take at least."""
+        return self.pacemaker.seconds if self.pacemaker is not None and self.pacemaker.is_awaited else 0.0
 
     def rate_scale(self, share: float) -> float:
         """Return the factor for the learning rate of a step with this share of a batch."""

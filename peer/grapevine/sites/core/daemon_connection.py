@@ -76,7 +76,7 @@ class DaemonConnection:
         on_lost: Called with the reason if the daemon exits.
         on_wait: Called regularly while the loop waits for a message, if it is set.
         can_go_on: Whether the loop continues alone if the daemon fails.
-        waited: The seconds that the loop has spent in `has_message`.
+        waited: The seconds that the loop has spent in `has_message` and `pause`.
     """
 
     _encoding = ENCODING
@@ -156,6 +156,15 @@ class DaemonConnection:
             return self._connection.poll(seconds if self.on_wait is None else 0)
         finally:
             self.waited += time.monotonic() - since
+
+    def pause(self, seconds: float, unless: Callable[[], object]) -> None:
+        """Wait for another site. Messages stay unread."""
+        since = time.monotonic()
+        while (left := seconds - (time.monotonic() - since)) > 0 and not unless():
+            if self.on_wait is not None:
+                self.on_wait()
+            time.sleep(min(left, WAIT_SECONDS))
+        self.waited += time.monotonic() - since
 
     def receive(self, *, waits: bool = True) -> Message | None:
         """Handle notices, and return the next other message. Return None if the connection is lost. Raises ClusterError."""

@@ -29,7 +29,7 @@ class BackgroundLoop:
         self.reached, self._num_allowed = reached, MAX_UNREAD
 
     def tell(self, run_step: int, pacemaker: Pacemaker | None = None, scheduled: tuple[int, ...] = ()) -> None:
-        """Send the step of the run and its fastest other site, if one of them is new to the loop."""
+        """Send the step of the run and its pacemaker, if one of them is new to the loop."""
         if self._num_allowed and (run_step > max(self._told, self.reached.steps) or pacemaker != self._pacemaker):
             self._told, self._pacemaker, self._num_allowed = run_step, pacemaker, self._num_allowed - 1
             self._send(RunStep(run_step, pacemaker, scheduled))

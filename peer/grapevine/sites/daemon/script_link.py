@@ -282,7 +282,7 @@ class ScriptLink:
     def _pacemaker(self, others: Mapping[int, LoopProgress]) -> Pacemaker | None:
         if self._peer.config.closing in ("barrier", "none"):
             return None
-        return self._pacemakers.fastest(self.progress, others, time.monotonic(), publish_every(self._peer.num_ready()))
+        return self._pacemakers.find(self.progress, others, time.monotonic(), publish_every(self._peer.num_ready()))
 
     def _weighs_own_steps(self) -> bool:
         """Return whether the site's learning rate has the weight of its steps. Otherwise `_batch_weight` scales its updates."""
@@ -519,6 +519,7 @@ class ScriptLink:
         if (site := self.last.site).ranks:
             changes |= {"stall": site.stall, **({"total": site.total, "claim": site.claim} if site.total else {})}
             changes |= {"batch_size": site.batch_size, "first_sample": site.first_sample, "scheduled": site.scheduled}
+            changes["classes"] = site.classes
             changes["step_seconds"] = 0.0 if self._is_site else site.step_seconds
             newest = self._background.reached if self._background.reached.steps > self.last.steps else self.last
             is_current = self._is_site or newest.steps == self._steps  # the others compare rates by their step
@@ -540,7 +541,8 @@ class ScriptLink:
             **changes,
         )
         if now != before:
-            control.coordination.publish_loop(now, asyncio.get_running_loop().time())
+            is_urgent = now.classes != before.classes
+            control.coordination.publish_loop(now, asyncio.get_running_loop().time(), is_urgent=is_urgent)
         if "mean" in changes and now.is_open and not self.has_ended:
             may_skip = not (now.ranks or self._is_site or self._peer.config.closing == "barrier")
             if self._goes_beyond_mean(self.last.steps) or not may_skip:

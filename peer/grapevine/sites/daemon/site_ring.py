@@ -2,7 +2,8 @@
 
 The site with the most samples per second sets the pace: a round ends with its batch. Another site that finishes earlier waits, so that a
 small batch can't cut a large one short. A slower one learns when the round will end, and hands over the chunks that fit. If it comes
-too late, its gradient joins a later round, with the worth of a stale one.
+too late, its gradient joins a later round, with the worth of a stale one. If the sites have different classes, the
+slowest one sets the pace.
 """
 
 import asyncio
@@ -20,6 +21,7 @@ from grapevine.sites.daemon.gradient_link import GradientLink
 from grapevine.sites.daemon.gradient_trainer import GradientTrainer
 from grapevine.sites.daemon.script_connection import ScriptConnection
 from grapevine.sites.daemon.script_end import other_loops
+from grapevine.sites.protocol.classes import have_different_classes
 from grapevine.sites.protocol.site_standing import scheduled_ahead
 
 #: A round is extended by at most this fraction of a step, and only for a site that is about to finish. A site plans with half of it.
@@ -100,12 +102,14 @@ class SiteRingLink(GradientLink):
     # the length of a round
 
     def _pace(self) -> tuple[int, float]:
-        """Return the site with the most samples per second, and the duration of its steps. The duration is 0 while it is unknown."""
+        """Return the site that sets the pace, and the duration of its steps. The duration is 0 while it is unknown."""
         own, sizes = self.progress, self._batch_sizes()
         others = other_loops(self._peer.control).items()
         loops = {j: each for j, each in others if each.num_left == own.num_left and not each.is_skipping}
         times = {j: each.step_seconds for j, each in (loops | {self._peer.peer: own}).items() if each.step_seconds > 0}
         setter = max(times, key=lambda j: (sizes.get(j, 0) / times[j], j), default=self._peer.peer)
+        if have_different_classes((trusted := self._trusted(loops | {self._peer.peer: own})).values()):
+            setter = max(times.keys() & trusted.keys(), key=lambda j: (times[j], j), default=setter)
         return setter, min(times.get(setter, 0.0), self._peer.config.round_timeout / 2)
 
     def _patience_for(self, *, has_gradient: bool) -> float:

@@ -5,6 +5,9 @@ for a step with all chunks, and a slow site fits its steps into the shortest of 
 left out, so the sites can't drive each other towards ever shorter steps.
 
 A site that leaves out chunks must not get ahead. The fastest site would jump to its step, and lose whole batches.
+
+If the sites have different classes, a slow one would leave its classes underrepresented. So all chunks run, and the sites keep the longest
+of these times instead. It includes no wait, so they can't drive each other towards ever longer steps either.
 """
 
 import math
@@ -16,6 +19,7 @@ from grapevine.balancing.medians import median_low
 from grapevine.gossip.round_closing.grace import LAG, PACE, STRAGGLING
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.sites.channel.gossip import Pacemaker
+from grapevine.sites.protocol.classes import have_different_classes
 
 #: The times are medians of this many steps, so that a validation or a compilation does not change them.
 RECENT: Final = 9
@@ -23,25 +27,31 @@ RECENT: Final = 9
 MIN_MEASURED: Final = 3
 #: No step of another site counts as shorter than this.
 MIN_SECONDS: Final = 1e-6
+#: A site extends a step to at most this many seconds.
+MAX_AWAITED: Final = 300.0
 
 
 class Pacemakers:
-    """Finds the fastest of the other sites that are training right now."""
+    """Finds the `Pacemaker` among the other sites that are training right now."""
 
     def __init__(self) -> None:
         self._seen: dict[int, Pacemaker] = {}
 
-    def fastest(
+    def find(
         self, own: LoopProgress, others: Mapping[int, LoopProgress], now: float, record_seconds: float
     ) -> Pacemaker | None:
-        """Return that site. `record_seconds` is the interval at which each site publishes its progress."""
+        """Return the fastest one, or the slowest if the classes differ. `record_seconds` is the interval of their records."""
         before, self._seen = self._seen, {}
-        for j, each in others.items():
-            if each.step_seconds and each.num_left == own.num_left and not each.is_skipping:
+        training = {j: each for j, each in others.items() if each.num_left == own.num_left and not each.is_skipping}
+        for j, each in training.items():
+            if each.step_seconds:
                 at = before[j].at if j in before and before[j].step == each.steps else now
                 self._seen[j] = Pacemaker(max(each.step_seconds, MIN_SECONDS), each.steps, at)
         moving = (each for each in self._seen.values() if now - each.at <= 2 * record_seconds + LAG * each.seconds)
-        return min(moving, default=None)
+        if not have_different_classes([own, *training.values()]):
+            return min(moving, default=None)
+        slowest = max(moving, default=None)
+        return slowest and slowest._replace(seconds=min(slowest.seconds, MAX_AWAITED), is_awaited=True)
 
 
 class _Step(NamedTuple):
@@ -77,7 +87,7 @@ class ChunkPace:
     def begin_step(self, step: int, pacemaker: Pacemaker | None, now: float) -> None:
         """Plan the step that follows `step` completed ones."""
         self._pace = self._until_due = math.inf
-        if pacemaker is not None and self.step_seconds:
+        if pacemaker is not None and not pacemaker.is_awaited and self.step_seconds:
             self._pace = pacemaker.seconds
             self._until_due = pacemaker.at + (step + 1 - pacemaker.step) * pacemaker.seconds - now
 
