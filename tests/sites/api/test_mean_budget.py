@@ -44,7 +44,7 @@ def test_a_site_on_a_slow_link_waits_within_its_share(mean_seconds: float, inter
 class _Gossip:
     """The model's weight is the step, and that of a mean is its negative."""
 
-    is_over, has_own_data, data = False, False, Mock(spec_set=["share"], share=None)
+    is_over, has_own_data, data = False, False, Mock(spec_set=["share", "see_batch"], share=None)
 
     def __init__(self, model: Any, *_: Any, **__: Any) -> None:
         self.weight, self.step, self.asked = model.weight.detach(), 0, list[int]()

@@ -381,7 +381,8 @@ def pids_of_peers(leader: int) -> list[int]:
     the command."""
     by_parent = children(leader)
     server = next(pid for pid in by_parent.get(leader, []) if by_parent.get(pid))
-    return sorted(by_parent[server])
+    # The ids begin again after the highest one. Modulo any larger number, they still ascend from that of the server.
+    return sorted(by_parent[server], key=lambda pid: (pid - server) % 2**32)
 
 
 def metrics_of(port: int) -> str:
