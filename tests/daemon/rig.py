@@ -44,6 +44,14 @@ def config(**values: object) -> Config:
     return validated({name: value for name, value in options.items() if (name, value) != ("topology", None)})
 
 
+def assert_samples_add_up(summary: PeerSummary) -> None:
+    """Check that each sample that a peer has started has one fate.
+
+    In real time, even a healthy peer can drop samples: its first updates are large, and the other peers may be too late to confirm them."""
+    unused = summary.samples_redone + summary.samples_nonfinite + summary.samples_dropped + summary.samples_abandoned
+    assert summary.samples_started == summary.samples + unused
+
+
 def grpc_transport(peer: BasePeer, listen: str = "127.0.0.1:0") -> GrpcTransport:
     mine = KEYRING.credentials(peer.peer)
     return GrpcTransport(peer.identity, listen, service=peer, credentials=mine)

@@ -15,7 +15,7 @@ from grapevine.options.config import validated
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.tasks.peer import TaskPeer
 from grapevine.training.task import TaskError
-from tests.daemon.rig import Rig, config, grpc_transport
+from tests.daemon.rig import Rig, assert_samples_add_up, config, grpc_transport
 from tests.daemon.tasks import Linear, Wider
 from tests.transport.faulty import FaultyWiring
 from tests.virtual.trainer import in_virtual_time
@@ -327,7 +327,7 @@ async def test_a_stop_in_the_middle_of_a_round_is_clean(algorithm: str, closing:
     summaries = await rig.run()
     await stopper
     for s in summaries:
-        assert s.samples_started == s.samples + s.samples_redone + s.samples_nonfinite + s.samples_abandoned
+        assert_samples_add_up(s)
         assert s.samples_abandoned <= 8 + 2
 
 

@@ -16,7 +16,7 @@ from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.training.loading import load_task
 from grapevine.training.model.replica import Replica
-from tests.daemon.rig import Rig, config
+from tests.daemon.rig import Rig, assert_samples_add_up, config
 from tests.virtual.trainer import in_virtual_time
 
 
@@ -92,8 +92,7 @@ async def test_backup_workers_in_the_daemon() -> None:
     assert summaries[4].rounds_dropped > 0
     assert sum(s.samples for s in summaries) == 15 * 3 * 8
     for s in summaries:
-        fates = s.samples + s.samples_redone + s.samples_nonfinite + s.samples_dropped + s.samples_abandoned
-        assert s.samples_started == fates
+        assert_samples_add_up(s)
     assert all(torch.equal(peer.runner.master.params, rig.peers[0].runner.master.params) for peer in rig.peers)
 
 

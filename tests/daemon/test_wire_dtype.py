@@ -18,7 +18,7 @@ from grapevine.training.task import build_model
 from grapevine.transport.handshake import check_hello
 from grapevine.wire.compression import wire_format
 from grapevine.wire.wire_dtype import WireDtype
-from tests.daemon.rig import Rig, config
+from tests.daemon.rig import Rig, assert_samples_add_up, config
 
 ROUNDS = 12
 OTHER: dict[str, object] = {
@@ -163,9 +163,7 @@ async def test_no_edge_is_lost_if_rounds_are_cut_short_and_vectors_compressed(al
     for summary in await rig.run():
         assert summary.rounds == 12
         assert not {"corrupt", "restarted"} & set(summary.edges_lost)
-        assert summary.samples_started == (
-            summary.samples + summary.samples_redone + summary.samples_nonfinite + summary.samples_abandoned
-        )
+        assert_samples_add_up(summary)
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 import cProfile
 import math
 import sys
+import threading
 import time
 from contextlib import nullcontext
 
@@ -35,6 +36,9 @@ vars(progress).update(REPORT_SECONDS=math.inf)
 vars(skipping).update(SLOW_SECONDS=math.inf)
 vars(time_breakdown).update(CONTENDED_SECONDS=math.inf)
 vars(link).update(MIN_RENEWAL_SECONDS=5.0, MAX_RENEWAL_SECONDS=5.0, SHARING_REPORT_SECONDS=5.0)
+for thread in threading.enumerate():
+    if thread.name == "watch":  # cProfile counts the calls of all threads. The module of this one was `__main__`.
+        vars(thread)["_target"].__globals__.update(WATCH_SECONDS=3600.0)
 torch.manual_seed(0)
 data = TensorDataset(*torch.randn(2, NUM_STEPS * BATCH_SIZE, WIDTH))
 for depth in map(int, sys.argv[1:]):
