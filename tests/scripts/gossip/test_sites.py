@@ -149,6 +149,13 @@ def test_a_site_that_ends_the_run_for_another_by_accident_is_an_error(machine: S
 
 
 @pytest.mark.nightly
+def test_a_small_site_may_lack_one_step(machine: Start, tmp_path: Path) -> None:
+    """This happens if the sites accumulate gradients across epochs, and their batches leave different remainders."""
+    _, large = run(machine, tmp_path, "", "larger=5 short=23")
+    assert re.search("left out its last [3-6] steps", large), large
+
+
+@pytest.mark.nightly
 def test_an_option_allows_the_steps_after_the_end_of_a_site(machine: Start, tmp_path: Path) -> None:
     one, _ = run(machine, tmp_path, "--keep-training", "stop=9")
     assert len({*lines("step", one)}) == 24

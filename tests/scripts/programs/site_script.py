@@ -3,6 +3,7 @@
 larger: site k has 1 + k * larger times the data of site 0. limit: the steps of each site. every: of the second optimizer.
 sgd, fused: other optimizers. equal: as --weighting peers. manual: no DataLoader. clamp: the script limits its weights after each step.
 no_replay: the script fails if Grapevine begins a replay. stalls: site 0 validates after this step, and stops early.
+short: the steps of site 0.
 After so many steps, site 1 does the following. pause: it waits until site 0 has a `lead`, and with `hold` for the file go.
 stop: it leaves its first loop. lower: it lowers its learning rate. change: it changes its weights. overflow: its loss is infinite.
 From this step on, the last site is faulty. pixels: its inputs are too large. nan: its loss is NaN. rate: its learning rate is too high."""
@@ -120,7 +121,7 @@ def train(stop: int) -> None:
             model[0].weight.data[70:] = 0
         if step == given["stalls"] and site == 0 and not model.eval().training:
             break
-        if step in (given["limit"], stop * (site == 1)):
+        if step in (given["limit"], stop * (site == 1), given["short"] * (site == 0)):
             break
 
 

@@ -26,6 +26,8 @@ from grapevine.system.own_process import print_notice, print_warning
 SPARE_FACTOR: Final = 100
 #: A script may begin or cease to use an optimizer this many times inside a loop.
 MAX_CHANGES: Final = 2
+#: Rounding can cost the smallest site one step, which ends the run sooner. That is no error up to this fraction of the loop.
+MAX_ROUNDING: Final = 0.1
 #: A gradient of at most this many samples gets a warning.
 FEW_SAMPLES: Final = 4
 
@@ -93,6 +95,7 @@ class SiteRules:
         self._request, self._gradients, self._batches, self._end_loop = request, gradients, batches, end_loop
         self._num_made = self._num_own = self._num_left_out = 0
         self._stepped = WeakKeyDictionary[Optimizer, None]()  # in the current step of the script, in order
+        self._num_dispensable = float(LEAD)
         self._samples = 1.0
         self._warn_once = cache(print_warning)
 
@@ -117,6 +120,8 @@ class SiteRules:
             raise ClusterError(INTERMITTENT, ExitCode.CONFIG)
         if last is not None and count.steps >= last and not (script.skips or self._request.keep_training):
             self._num_made, self._num_own = round(count.in_loop * count.plan.stride), count.in_loop
+            rounding = min(count.plan.max_stride, MAX_ROUNDING * self._num_made)
+            self._num_dispensable = max(LEAD, rounding / count.plan.stride)
             self._end_loop()
             script.stop()
             print_notice(STOPPED.format(last))
@@ -165,7 +170,7 @@ class SiteRules:
         has_stalled = is_early and self._batches.phase is Phase.EVALUATION and num_skipped <= num_made
         # A limit on the steps of a small site counts the steps of the run.
         num_lacking = num_skipped if has_run_out else num_made + num_skipped - self._num_made
-        if num_lacking > LEAD and not has_stalled:
+        if num_lacking > self._num_dispensable and not has_stalled:
             self.failure = ClusterError(CUT_SHORT.format(num_made, num_made + num_skipped), ExitCode.INCOMPLETE)
 
     def close(self) -> None:
