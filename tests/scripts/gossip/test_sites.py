@@ -156,6 +156,12 @@ def test_a_small_site_may_lack_one_step(machine: Start, tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
+def test_a_small_site_that_lacks_two_steps_cuts_the_large_one_short(machine: Start, tmp_path: Path) -> None:
+    _, large = run(machine, tmp_path, "", "larger=5 short=22", code=ExitCode.INCOMPLETE)
+    assert "of this site's 144 steps, because another site finished first" in large
+
+
+@pytest.mark.nightly
 def test_an_option_allows_the_steps_after_the_end_of_a_site(machine: Start, tmp_path: Path) -> None:
     one, _ = run(machine, tmp_path, "--keep-training", "stop=9")
     assert len({*lines("step", one)}) == 24

@@ -26,7 +26,7 @@ from grapevine.system.own_process import print_notice, print_warning
 SPARE_FACTOR: Final = 100
 #: A script may begin or cease to use an optimizer this many times inside a loop.
 MAX_CHANGES: Final = 2
-#: Rounding can cost the smallest site one step, which ends the run sooner. That is no error up to this fraction of the loop.
+#: Rounding can cost the smallest site one step, which ends the run sooner. The others may then lack this fraction of their loops.
 MAX_ROUNDING: Final = 0.1
 #: A gradient of at most this many samples gets a warning.
 FEW_SAMPLES: Final = 4
