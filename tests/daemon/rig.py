@@ -45,9 +45,7 @@ def config(**values: object) -> Config:
 
 
 def assert_samples_add_up(summary: PeerSummary) -> None:
-    """Check that each sample that a peer has started has one fate.
-
-    In real time, even a healthy peer can drop samples: its first updates are large, and the other peers may be too late to confirm them."""
+    """Check that each sample that a peer has started has one fate."""
     unused = summary.samples_redone + summary.samples_nonfinite + summary.samples_dropped + summary.samples_abandoned
     assert summary.samples_started == summary.samples + unused
 

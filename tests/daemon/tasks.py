@@ -36,6 +36,17 @@ class Linear(Task):
         return None
 
 
+class Pretrained(Linear):
+    """A task whose model starts at the solution, so that its gradients are small beside its weights.
+
+    A peer drops large first updates until other peers have reported theirs. In real time, only this task is safe from that."""
+
+    def model(self) -> nn.Module:
+        model = nn.Linear(NUM_INPUTS, 1)
+        model.load_state_dict({"weight": torch.arange(1.0, NUM_INPUTS + 1).unsqueeze(0), "bias": torch.zeros(1)})
+        return model
+
+
 class Normalized(Linear):
     """A task whose model has batch normalisation. So the model has float buffers, and an integer buffer that counts the batches.
 

@@ -310,7 +310,8 @@ async def test_a_ring_waits_for_a_slow_peer_as_long_as_a_round_may_last(monkeypa
 )
 async def test_a_stop_in_the_middle_of_a_round_is_clean(algorithm: str, closing: str) -> None:
     """Only one peer receives a request to stop at first. The others must continue until they receive one as well."""
-    rig = Rig(config(algorithm=algorithm, closing=closing, chunks=2, chunk_seconds=0.02, max_rounds=None))
+    task = "tests.daemon.tasks:Pretrained"
+    rig = Rig(config(task=task, algorithm=algorithm, closing=closing, chunks=2, chunk_seconds=0.02, max_rounds=None))
     rig.build()
 
     async def stop() -> None:
@@ -328,6 +329,7 @@ async def test_a_stop_in_the_middle_of_a_round_is_clean(algorithm: str, closing:
     await stopper
     for s in summaries:
         assert_samples_add_up(s)
+        assert s.samples_dropped == 0
         assert s.samples_abandoned <= 8 + 2
 
 

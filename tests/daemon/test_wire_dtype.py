@@ -156,14 +156,16 @@ def test_a_wrong_name_is_refused_by_the_config() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "wire"), [("matcha", "int8"), ("dpsgd", "top-k:0.2")])
 async def test_no_edge_is_lost_if_rounds_are_cut_short_and_vectors_compressed(algorithm: str, wire: str) -> None:
+    uneven = {"chunks": 2, "chunk_seconds": 0.004, "straggler": ("0=4x",)}
     settings = config(
-        algorithm=algorithm, wire_dtype=wire, chunks=2, chunk_seconds=0.004, straggler=("0=4x",), max_rounds=12
+        task="tests.daemon.tasks:Pretrained", algorithm=algorithm, wire_dtype=wire, max_rounds=12, **uneven
     )
     rig = Rig(settings, "grpc")
     for summary in await rig.run():
         assert summary.rounds == 12
         assert not {"corrupt", "restarted"} & set(summary.edges_lost)
         assert_samples_add_up(summary)
+        assert summary.samples_dropped == 0
 
 
 @pytest.mark.slow
