@@ -162,6 +162,12 @@ def test_a_small_site_that_lacks_two_steps_cuts_the_large_one_short(machine: Sta
 
 
 @pytest.mark.nightly
+def test_one_step_of_a_small_site_may_not_be_over_a_tenth_of_the_loop(machine: Start, tmp_path: Path) -> None:
+    _, large = run(machine, tmp_path, "", "larger=19 epochs=1 short=7", code=ExitCode.INCOMPLETE)
+    assert "of this site's 160 steps, because another site finished first" in large
+
+
+@pytest.mark.nightly
 def test_an_option_allows_the_steps_after_the_end_of_a_site(machine: Start, tmp_path: Path) -> None:
     one, _ = run(machine, tmp_path, "--keep-training", "stop=9")
     assert len({*lines("step", one)}) == 24
