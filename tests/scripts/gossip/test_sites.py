@@ -40,6 +40,12 @@ def run_with_pause(
     return run(start, folder, f"{options} {closing} --log-level debug", f"{arguments} pause={step} hold=1", code=code)
 
 
+def run_with_limits(machine: Start, folder: Path, lengths: list[tuple[int, int]], code: int) -> list[str]:
+    """Run two sites, of which the second has three times the data. lengths: for each, its schedule's steps or 0, and its limit."""
+    words = [f"planned{site}={planned} limit{site}={limit}" for site, (planned, limit) in enumerate(lengths)]
+    return run(machine, folder, "", f"larger=2 {' '.join(words)}", code=code)
+
+
 def lines(name: str, output: str) -> list[str]:
     return re.findall(rf"^{name} (.+)$", output, re.MULTILINE)
 
@@ -151,20 +157,40 @@ def test_a_site_that_ends_the_run_for_another_by_accident_is_an_error(machine: S
 @pytest.mark.nightly
 def test_a_small_site_may_lack_one_step(machine: Start, tmp_path: Path) -> None:
     """This happens if the sites accumulate gradients across epochs, and their batches leave different remainders."""
-    _, large = run(machine, tmp_path, "", "larger=5 short=23")
+    _, large = run(machine, tmp_path, "", "larger=5 limit0=23")
     assert re.search("left out its last [3-6] steps", large), large
 
 
 @pytest.mark.nightly
 def test_a_small_site_that_lacks_two_steps_cuts_the_large_one_short(machine: Start, tmp_path: Path) -> None:
-    _, large = run(machine, tmp_path, "", "larger=5 short=22", code=ExitCode.INCOMPLETE)
+    _, large = run(machine, tmp_path, "", "larger=5 limit0=22", code=ExitCode.INCOMPLETE)
     assert "of this site's 144 steps, because another site finished first" in large
 
 
 @pytest.mark.nightly
 def test_one_step_of_a_small_site_may_not_be_over_a_tenth_of_the_loop(machine: Start, tmp_path: Path) -> None:
-    _, large = run(machine, tmp_path, "", "larger=19 epochs=1 short=7", code=ExitCode.INCOMPLETE)
+    _, large = run(machine, tmp_path, "", "larger=19 epochs=1 limit0=7", code=ExitCode.INCOMPLETE)
     assert "of this site's 160 steps, because another site finished first" in large
+
+
+@pytest.mark.nightly
+def test_a_small_site_may_lack_one_step_if_its_stride_is_a_fraction(machine: Start, tmp_path: Path) -> None:
+    run_with_limits(machine, tmp_path, [(20, 19), (70, 70)], code=0)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    "lengths",
+    [
+        pytest.param([(0, 20), (0, 36)], id="the run has passed the limit"),
+        pytest.param([(20, 20), (60, 20)], id="the limit is the planned length"),
+    ],
+)
+def test_a_small_site_whose_loop_breaks_at_its_own_limit_can_be_cut_short(
+    lengths: list[tuple[int, int]], machine: Start, tmp_path: Path
+) -> None:
+    small, _ = run_with_limits(machine, tmp_path, lengths, code=ExitCode.INCOMPLETE)
+    assert "of this site's 20 steps, because another site finished first" in small
 
 
 @pytest.mark.nightly

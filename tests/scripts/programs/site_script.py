@@ -3,7 +3,7 @@
 larger: site k has 1 + k * larger times the data of site 0. limit: the steps of each site. every: of the second optimizer.
 sgd, fused: other optimizers. equal: as --weighting peers. manual: no DataLoader. clamp: the script limits its weights after each step.
 no_replay: the script fails if Grapevine begins a replay. stalls: site 0 validates after this step, and stops early.
-short: the steps of site 0. epochs: 3 by default.
+limit0, planned0: the steps of site 0, and of its schedule; likewise for other sites. epochs: 3 by default.
 After so many steps, site 1 does the following. pause: it waits until site 0 has a `lead`, and with `hold` for the file go.
 stop: it leaves its first loop. lower: it lowers its learning rate. change: it changes its weights. overflow: its loss is infinite.
 From this step on, the last site is faulty. pixels: its inputs are too large. nan: its loss is NaN. rate: its learning rate is too high."""
@@ -35,8 +35,11 @@ make = (
 )
 optimizers = [make(each.parameters(), 0.01) for each in (model[::2] if given["optimizers"] else [model])]
 epochs = given["epochs"] or 3
-length = 8 * epochs * factors[-1 if site is None else site]
-schedules = [torch.optim.lr_scheduler.OneCycleLR(each, 0.01, length) for each in optimizers if given["schedule"]]
+planned = given[f"planned{site}"]
+length = planned or 8 * epochs * factors[-1 if site is None else site]
+schedules = [
+    torch.optim.lr_scheduler.OneCycleLR(each, 0.01, length) for each in optimizers if given["schedule"] or planned
+]
 scaler = torch.amp.GradScaler("cpu", 1024.0, growth_interval=4, enabled=bool(given["scaler"]))
 optimizers[0].register_step_post_hook(lambda each, *_: print("rate", each.param_groups[0]["lr"], flush=True))
 
@@ -124,7 +127,7 @@ def train(stop: int) -> None:
             model[0].weight.data[70:] = 0
         if step == given["stalls"] and site == 0 and not model.eval().training:
             break
-        if step in (given["limit"], stop * (site == 1), given["short"] * (site == 0)):
+        if step in (given["limit"], stop * (site == 1), given[f"limit{site}"]):
             break
 
 

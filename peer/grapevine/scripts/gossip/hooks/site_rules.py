@@ -26,7 +26,7 @@ from grapevine.system.own_process import print_notice, print_warning
 SPARE_FACTOR: Final = 100
 #: A script may begin or cease to use an optimizer this many times inside a loop.
 MAX_CHANGES: Final = 2
-#: Rounding can cost the smallest site one step, which ends the run sooner. The others may then lack this fraction of their loops.
+#: Rounding can cost the smallest site one step, which ends the run sooner. The others may then lack this fraction of the steps made.
 MAX_ROUNDING: Final = 0.1
 #: A gradient of at most this many samples gets a warning.
 FEW_SAMPLES: Final = 4
@@ -94,6 +94,8 @@ class SiteRules:
         self.failure: ClusterError | None = None
         self._request, self._gradients, self._batches, self._end_loop = request, gradients, batches, end_loop
         self._num_made = self._num_own = self._num_left_out = 0
+        self._min_shared_limit = 0  # the run can't have made more steps than a limit that all sites share
+        self._is_planned_by_all = False
         self._stepped = WeakKeyDictionary[Optimizer, None]()  # in the current step of the script, in order
         self._num_dispensable = float(LEAD)
         self._samples = 1.0
@@ -120,6 +122,8 @@ class SiteRules:
             raise ClusterError(INTERMITTENT, ExitCode.CONFIG)
         if last is not None and count.steps >= last and not (script.skips or self._request.keep_training):
             self._num_made, self._num_own = round(count.in_loop * count.plan.stride), count.in_loop
+            self._min_shared_limit = last - count.loop_start - LEAD
+            self._is_planned_by_all = bool(count.plan.longest.planned)
             rounding = min(count.plan.max_stride, MAX_ROUNDING * self._num_made)
             self._num_dispensable = max(LEAD, rounding / count.plan.stride)
             self._end_loop()
@@ -166,12 +170,15 @@ class SiteRules:
         Skipped steps do not improve the model. So a script with early stopping leaves its loop after one of its next validations.
         """
         num_skipped, num_made = script.count.in_loop, self._num_own
-        is_early = not has_run_out and not 0 < self.planned <= num_made + num_skipped
+        num_steps = num_made + num_skipped
+        is_early = not has_run_out and not 0 < self.planned <= num_steps
         has_stalled = is_early and self._batches.phase is Phase.EVALUATION and num_skipped <= num_made
-        # A limit on the steps of a small site counts the steps of the run.
-        num_lacking = num_skipped if has_run_out else num_made + num_skipped - self._num_made
+        # A limit that all sites share counts the steps of the run. Any other end of the loop counts those of this site.
+        is_as_planned = self._is_planned_by_all and num_steps == self.planned
+        has_own_end = has_run_out or is_as_planned or num_steps < self._min_shared_limit
+        num_lacking = num_skipped if has_own_end else num_steps - self._num_made
         if num_lacking > self._num_dispensable and not has_stalled:
-            self.failure = ClusterError(CUT_SHORT.format(num_made, num_made + num_skipped), ExitCode.INCOMPLETE)
+            self.failure = ClusterError(CUT_SHORT.format(num_made, num_steps), ExitCode.INCOMPLETE)
 
     def close(self) -> None:
         if self._num_left_out and self.failure is None:

@@ -21,6 +21,7 @@ class StepCount:
         steps: The global steps that it has made, followed or skipped.
         num_stepped: How many optimizers have made their part of the last step.
         in_loop: The steps that the script itself has begun in its current training loop.
+        loop_start: The global steps before that loop.
         is_following: Whether the current step has no batch of this site.
         plan: The stride and the weight of this site in the current loop.
         num_changes: How often a step has used another number of optimizers than the one before.
@@ -34,7 +35,7 @@ class StepCount:
     def begin_loop(self) -> None:
         self.plan = SitePlan()
         self.in_loop = self.num_changes = 0
-        self._loop_start = self._num_sums = 0
+        self.loop_start = self._num_sums = 0
         self._trained: set[int] = set()  # the ids of the parameters that have had their step
         self._num_optimizers = [0, 0]  # in the last step and in the current one
 
@@ -45,7 +46,7 @@ class StepCount:
     def add_gradient(self, parameters: Collection[int]) -> None:
         if self.is_new(parameters):
             if not self.in_loop:
-                self._loop_start = self.steps
+                self.loop_start = self.steps
             earlier, last = self._num_optimizers
             self.num_changes += 0 < earlier != last
             self._num_optimizers = [last, 0]
@@ -81,6 +82,6 @@ class StepCount:
         plan = self.plan
         steps = self.in_loop * plan.stride
         # Each step of a checkpoint in format 2 stands for `max_stride` steps of the largest site.
-        former = max(plan.former_steps - self._loop_start, 0)
+        former = max(plan.former_steps - self.loop_start, 0)
         steps = max(steps / plan.max_stride, steps - former * (plan.max_stride - 1)) if former else steps
-        return self._loop_start + max(int(steps + ROUNDING), 1)
+        return self.loop_start + max(int(steps + ROUNDING), 1)
