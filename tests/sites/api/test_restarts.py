@@ -84,6 +84,36 @@ def test_a_run_resumes_with_other_layouts_in_the_other_order(group: StartGroup) 
         _check_trained_state(site.results()[-1])
 
 
+def _counting_site(address: str, folder: str, num_own: int | None) -> tuple[int, int]:
+    """Make this many steps and fall behind, or train until the others end. Return how many steps the loaded states have seen."""
+    optimizer = torch.optim.AdamW((model := network()).parameters(), 0.01)
+    grapevine.register_state("counts", counts := {"steps": 0})
+    with Gossip(model, optimizer, address, peers=2, metrics_port=-1, checkpoint=folder) as gossip:
+        loaded = counts["steps"], int(optimizer.state.get(next(model.parameters()), {}).get("step", 0))
+        for count, step in enumerate(gossip.steps(10**6)):
+            if count == num_own:
+                time.sleep(0.2)
+                gossip.end_run()
+                break
+            counts["steps"] += 1
+            train_on(model, optimizer, random_rows(gossip.seed, step))
+            time.sleep(0.02)
+    return loaded
+
+
+@pytest.mark.nightly
+def test_the_last_checkpoint_of_a_site_that_ends_behind_the_run_has_its_last_state(group: StartGroup) -> None:
+    """A periodic checkpoint during the end would get that state too. After the one of round 512, none is due for 128 rounds."""
+
+    def run(num_own: int) -> tuple[int, int]:
+        _wait_for_port(behind := group(0, _counting_site, address := free_address(), "a", num_own), address)
+        assert group(0, _counting_site, address, "b", None).results()
+        return behind.results()[0]
+
+    assert run(520) == (0, 0)
+    assert run(1) == (520, 520)
+
+
 def test_the_site_with_its_own_checkpoint_starts_the_run_although_it_comes_second(group: StartGroup) -> None:
     _wait_for_port(fresh := group(0, _site, "plain", address := free_address(), 2, {}), address)
     resumed = group(0, _site, "plain", address, 2, {"step": 500})

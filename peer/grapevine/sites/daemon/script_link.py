@@ -558,7 +558,8 @@ class ScriptLink:
         Args:
             is_own: Whether the snapshot is a local checkpoint, and is not sent to another peer.
         """
-        if (is_own or not self._is_site) and self.last.steps and not self.is_skipping:
+        is_current = not self.is_skipping or (is_own and self.has_ended)  # a loop can end at a lower step than the run
+        if (is_own or not self._is_site) and self.last.steps and is_current:
             await self._request_state(may_be_older=is_own and self._trainer.local_optimizer.state is not None)
         return partial(self._state_for, is_own)
 
