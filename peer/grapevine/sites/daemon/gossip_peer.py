@@ -60,6 +60,8 @@ from grapevine.wire.gossip_pb2 import Invitation
 COUNT_SECONDS: Final = 0.25
 #: How often a stop checks whether its checkpoints are written, in seconds.
 SAVED_SECONDS: Final = 0.02
+#: How long the last checkpoint waits for the end of a round in which the peer only follows the others, in seconds.
+OPENING_SECONDS: Final = 20.0
 
 
 class PhaseSession(NamedTuple):
@@ -345,8 +347,7 @@ class GossipPeer(ScriptPeer, Peer):
             return
         if link.has_ended:
             self.sleepers_at_end = self.sleepers()
-            if self._trainer.is_open:  # no update is half applied then
-                await self.snapshots.between_rounds(is_last=True)
+            await self._save_at_end()
             await link.end.wait_until_needless()
             has_longer = link.end.averaged.has_longer
             if not has_longer and self._agreements.has_missed():
@@ -357,6 +358,16 @@ class GossipPeer(ScriptPeer, Peer):
         self.is_complete = not self._is_stopped()
         if not self.left.goes_on:  # otherwise the session replies, when this peer sends no more messages
             self._script.send(self.left)
+
+    async def _save_at_end(self) -> None:
+        """Write the last checkpoint while a round is open, because no update is half applied then."""
+        deadline = time.monotonic() + OPENING_SECONDS * self._checkpoints.are_written
+        while not (self._trainer.is_open or self.stop_reason) and time.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(SAVED_SECONDS)
+        if self._trainer.is_open:
+            await self.snapshots.between_rounds(is_last=True)
+        elif self._checkpoints.are_written and not self.stop_reason:
+            self._checkpoints.failed(self.runner.master.rounds, ": the last round did not end", continues=False)
 
     async def _admit_late_sites(self) -> None:
         """Send snapshots after the final mean, when no round ends, so that a late site takes part in the agreements. Never returns."""
