@@ -39,7 +39,7 @@ class Linear(Task):
 class Pretrained(Linear):
     """A task whose model starts at the solution, so that its gradients are small beside its weights.
 
-    A peer drops large first updates until other peers have reported theirs. In real time, only this task is safe from that."""
+    A peer drops large first updates until other peers have reported theirs. With this task, a late report costs no samples."""
 
     def model(self) -> nn.Module:
         model = nn.Linear(NUM_INPUTS, 1)

@@ -175,7 +175,8 @@ def test_one_step_of_a_small_site_may_not_be_over_a_tenth_of_the_loop(machine: S
 
 @pytest.mark.nightly
 def test_a_small_site_may_lack_one_step_if_its_stride_is_a_fraction(machine: Start, tmp_path: Path) -> None:
-    run_with_limits(machine, tmp_path, [(20, 19), (70, 70)], code=0)
+    _, large = run_with_limits(machine, tmp_path, [(20, 19), (70, 70)], code=0)
+    assert re.search("left out its last [1-4] steps", large), large
 
 
 @pytest.mark.nightly

@@ -361,7 +361,7 @@ class GossipPeer(ScriptPeer, Peer):
 
     async def _save_at_end(self) -> None:
         """Write the last checkpoint while a round is open, because no update is half applied then."""
-        deadline = time.monotonic() + OPENING_SECONDS * self._checkpoints.are_written
+        deadline = time.monotonic() + (OPENING_SECONDS if self._checkpoints.are_written else 0.0)
         while not (self._trainer.is_open or self.stop_reason) and time.monotonic() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(SAVED_SECONDS)
         if self._trainer.is_open:
