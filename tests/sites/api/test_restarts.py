@@ -108,7 +108,8 @@ def test_the_last_checkpoint_of_a_site_that_ends_behind_the_run_has_its_last_sta
     def run(num_own: int) -> tuple[int, int]:
         _wait_for_port(behind := group(0, _counting_site, address := free_address(), "a", num_own), address)
         assert group(0, _counting_site, address, "b", None).results()
-        return behind.results()[0]
+        num_counted, num_optimized = behind.results()[0]
+        return num_counted, num_optimized
 
     assert run(520) == (0, 0)
     assert run(1) == (520, 520)
