@@ -3,15 +3,16 @@
 import asyncio
 from unittest.mock import AsyncMock, Mock
 
-import pytest
-
-from grapevine.sites.daemon import gossip_peer
 from grapevine.sites.daemon.gossip_peer import GossipPeer
 
 
-def peer_in_closed_round() -> Mock:
+def peer_in_closed_round(round_timeout: float = 300.0) -> Mock:
     return Mock(
-        _trainer=Mock(is_open=False), _checkpoints=Mock(are_written=True), snapshots=AsyncMock(), stop_reason=""
+        config=Mock(round_timeout=round_timeout),
+        _trainer=Mock(is_open=False),
+        _checkpoints=Mock(are_written=True),
+        snapshots=AsyncMock(),
+        stop_reason="",
     )
 
 
@@ -26,8 +27,7 @@ async def test_it_waits_for_the_next_round() -> None:
     peer._checkpoints.failed.assert_not_called()
 
 
-async def test_it_reports_a_round_that_does_not_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gossip_peer, "OPENING_SECONDS", 0.05)
-    await GossipPeer._save_at_end(peer := peer_in_closed_round())
+async def test_it_reports_a_round_that_does_not_end() -> None:
+    await GossipPeer._save_at_end(peer := peer_in_closed_round(round_timeout=0.05))
     peer.snapshots.between_rounds.assert_not_called()
     peer._checkpoints.failed.assert_called_once()
