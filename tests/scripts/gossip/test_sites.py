@@ -143,9 +143,10 @@ def test_the_largest_site_updates_the_model_in_each_step(options: str, machine: 
 
 
 @pytest.mark.nightly
-def test_early_stopping_ends_the_run_for_all_without_an_error(machine: Start, tmp_path: Path) -> None:
-    """The small site has made 8 of its 24 steps then, and its validation stalls too."""
-    small, _ = run(machine, tmp_path, "", "larger=2 stop=24 stalls=15")
+@pytest.mark.parametrize("stalls", [15, 20])
+def test_early_stopping_ends_the_run_for_all_without_an_error(stalls: int, machine: Start, tmp_path: Path) -> None:
+    """The small site has made 8 of its 24 steps then, and its validation stalls too. Its patience can be longer than these 8 steps."""
+    small, _ = run(machine, tmp_path, "", f"larger=2 stop=24 stalls={stalls}")
     assert "left out its last" in small
 
 
