@@ -209,3 +209,30 @@ print("weights", *(each.item() for each in model))
     assert "weights 9.0 9.0" in output
     assert [torch.load(tmp_path / name) for name in ("own.pt", "unrelated.pt")] == [2.0, -1.0]
     assert "still the older file: unrelated.pt" in output
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        "local_steps=4",
+        pytest.param("algorithm='dpsgd'", marks=pytest.mark.nightly),
+        pytest.param("algorithm='ring-all-reduce'", marks=pytest.mark.nightly),
+    ],
+)
+def test_a_loop_that_does_not_reach_its_checkpoint_keeps_the_saved_optimizer(
+    option: str, machine: Start, tmp_path: Path
+) -> None:
+    (tmp_path / "habit.py").write_text(f"""
+import sys, torch, grapevine
+
+optimizer = torch.optim.Adam((model := torch.nn.Linear(2, 1)).parameters())
+with grapevine.join(model, optimizer, sys.argv[1], {option}, peers=2, min_peers=1, checkpoint="saved", metrics_port=-1):
+    for step in range(int(sys.argv[2])):
+        optimizer.zero_grad()
+        model(torch.ones(8, 2)).square().mean().backward()
+        optimizer.step()
+print("steps of Adam:", int(optimizer.state[model.weight]["step"]))
+""")
+    assert "steps of Adam: 12\n" in machine("habit.py", free_address(), "12").finish()
+    assert "ClusterError: training did not resume" in machine("habit.py", free_address(), "4").finish(1)
+    assert "steps of Adam: 16\n" in machine("habit.py", free_address(), "16").finish()

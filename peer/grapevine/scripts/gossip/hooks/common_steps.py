@@ -120,9 +120,7 @@ class CommonSteps(Participant):
             self.site.say_once(SMALL_SITE_DRIFTED if self.count.plan.stride > 1 else DRIFTED)
         super().load(reply, load_model)
 
-    def _state_to_save(self, writer: StateWriter, *, ends_phase: bool) -> dict[str, Any] | None:
-        if self._state is not None and not ends_phase:  # the daemon has a newer state
-            return None
+    def _state_to_save(self, writer: StateWriter, *, ends_phase: bool) -> dict[str, Any]:
         model = self.model
         weights = model.vector if self.life_cycle in WITH_MEAN else writer.joined(model.parts())
         rest = state_apart(writer, self._gradients, model, lambda: self._replayed(ends_phase), has_own=not ends_phase)

@@ -6,7 +6,6 @@ A loop that joins late or resumes skips steps, using almost empty batches, until
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -239,7 +238,8 @@ class Participant(ABC):
     @one_scan()
     def save(self, *, ends_phase: bool = False) -> None:
         """Save the optimizer state. With `ends_phase`, omit the hyperparameters, which already belong to the next phase."""
-        self.site.save(partial(self._state_to_save, ends_phase=ends_phase))
+        is_outdated = self._state is not None and not ends_phase  # the loop has not reached the daemon's state
+        self.site.save(lambda writer: None if is_outdated else self._state_to_save(writer, ends_phase=ends_phase))
 
     def _replayed(self, ends_phase: bool) -> dict[str, Any]:
         """Return what a script needs to skip the steps so far. After the end of a phase, the next one has the inventory."""
@@ -247,7 +247,7 @@ class Participant(ABC):
         return {"reads": self._reads.state(), "means": json.dumps([*self.provenance.means]), **inventory}
 
     @abstractmethod
-    def _state_to_save(self, writer: StateWriter, *, ends_phase: bool) -> dict[str, Any] | None: ...
+    def _state_to_save(self, writer: StateWriter, *, ends_phase: bool) -> dict[str, Any]: ...
 
     def _restore(self, *, is_in_step: bool) -> bool:
         """Load the state from the daemon if the loop has reached it, and return whether it has."""
