@@ -41,7 +41,7 @@ from grapevine.transport.forwarding.forwarder import MAX_CALLS, REVOCATION_SECON
 from grapevine.transport.forwarding.registrations import Registrations, Route
 from grapevine.transport.forwarding.tunnel import is_route, local_end, route_to
 from grapevine.transport.grpc_channel import PACKAGE_SERVICE, open_channel, refusal_of
-from grapevine.transport.grpc_server import Handshakes, start_server
+from grapevine.transport.grpc_server import Handshakes, start_server, stop_server
 from grapevine.transport.grpc_stream import Call, Context, GrpcStream, certificate_names, client_certificate, end
 from grapevine.transport.handshake import Handshake, Identity, Refusal
 from grapevine.transport.heartbeat import beat, heartbeats, serve_heartbeats
@@ -214,9 +214,9 @@ class GrpcTransport(Transport):
         self._local_socket.close()
         if self._tunnel_server is not None:
             with contextlib.suppress(OSError):
-                await (await self._tunnel_server)[0].stop(0)
+                await stop_server((await self._tunnel_server)[0], 0)
         if self._server is not None:
-            await self._server.stop(0.2)
+            await stop_server(self._server, 0.2)
             self._server = None
 
     @property

@@ -1,9 +1,11 @@
-"""Starts a gRPC server that accepts only clients of its own cluster, and counts the others."""
+"""Starts and stops a gRPC server that accepts only clients of its own cluster, and counts the others."""
 
+import asyncio
 import threading
 import time
 from collections import deque
 from collections.abc import Sequence
+from contextvars import ContextVar
 from typing import Any, Final
 
 import grpc
@@ -14,7 +16,12 @@ from grapevine.transport.grpc_channel import HANDSHAKE_SECONDS, MAX_CONNECTIONS,
 from grapevine.transport.grpc_stream import Context
 from grapevine.transport.heartbeat import heartbeat_handler
 
+#: How long a stopped server waits for its cancelled methods, in seconds.
+CANCELLED_SECONDS: Final = 0.5
 _KINDS: Final = ("unary_unary", "unary_stream", "stream_stream")
+#: The name of the task that gRPC creates for each call. It inherits `_SERVER` from the start of its server.
+_CALL_TASK: Final = "rpc_task"
+_SERVER: Final = ContextVar[grpc.aio.Server]("server")
 
 
 class Handshakes:
@@ -109,5 +116,17 @@ async def start_server(
         )
     except RuntimeError:
         raise listen_error(listen) from None
-    await server.start()
+    with _SERVER.set(server):
+        await server.start()
     return server, port
+
+
+async def stop_server(server: grpc.aio.Server, grace: float) -> None:
+    """Stop a server, and wait for the methods that it cancels after `grace` seconds.
+
+    `Server.stop` returns before they end. gRPC prints tracebacks if the event loop closes just as one of them returns.
+    """
+    await server.stop(grace)
+    own = (task for task in asyncio.all_tasks() if task.get_context().get(_SERVER) is server)
+    if calls := [task for task in own if task.get_name() == _CALL_TASK]:
+        await asyncio.wait(calls, timeout=CANCELLED_SECONDS)

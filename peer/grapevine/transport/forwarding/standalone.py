@@ -16,7 +16,7 @@ from grapevine.members.deadlines import PRESETS
 from grapevine.security.certificates import Credentials
 from grapevine.transport.forwarding.forwarder import MAX_CALLS, Forwarder
 from grapevine.transport.grpc_channel import PACKAGE_SERVICE
-from grapevine.transport.grpc_server import Handshakes, start_server
+from grapevine.transport.grpc_server import Handshakes, start_server, stop_server
 from grapevine.transport.grpc_stream import Context
 from grapevine.wire import gossip_pb2 as wire
 
@@ -93,4 +93,4 @@ async def serve_forwarder(
     try:
         yield forwarder
     finally:
-        await server.stop(0)
+        await stop_server(server, 0)
