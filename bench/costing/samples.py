@@ -40,7 +40,7 @@ class ImageStream(IterableDataset[tuple[Tensor, int]]):
 
 
 def _hugging_face(count: int) -> Any:
-    import datasets  # type: ignore[import-untyped]
+    import datasets
 
     tokens = torch.randint(100, (count, 128), generator=torch.Generator().manual_seed(count)).numpy()
     return datasets.Dataset.from_dict({"input_ids": tokens, "label": tokens[:, 0] % CLASSES}).with_format("torch")

@@ -36,11 +36,12 @@ async def test_a_stopped_server_waits_for_its_own_calls_only(monkeypatch: pytest
             ended.append(request)
 
     handler = grpc.method_handlers_generic_handler("Test", {"Hold": grpc.unary_unary_rpc_method_handler(hold)})
-    servers, channels, calls = {}, [], []
+    servers, channels, calls = {}, [], list[object]()
     for name in (b"first", b"second"):
         servers[name], port = await start_server("127.0.0.1:0", KEYRING.credentials(1), [handler], 1, 2.0, Handshakes())
         channels.append(open_channel(f"127.0.0.1:{port}", KEYRING.credentials()))
-        calls.append(channels[-1].unary_unary("/Test/Hold")(name, wait_for_ready=True))
+        method: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channels[-1].unary_unary("/Test/Hold")
+        calls.append(method(name, wait_for_ready=True))
         assert await begun.get() == name
 
     await stop_server(servers[b"first"], 0)
