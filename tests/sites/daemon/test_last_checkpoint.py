@@ -3,10 +3,13 @@
 import asyncio
 from unittest.mock import AsyncMock, Mock
 
+import pytest
+
+from grapevine.sites.daemon import gossip_peer
 from grapevine.sites.daemon.gossip_peer import GossipPeer
 
 
-def peer_in_closed_round(round_timeout: float = 300.0) -> Mock:
+def peer_in_closed_round(round_timeout: float) -> Mock:
     return Mock(
         config=Mock(round_timeout=round_timeout),
         _trainer=Mock(is_open=False),
@@ -16,8 +19,10 @@ def peer_in_closed_round(round_timeout: float = 300.0) -> Mock:
     )
 
 
-async def test_it_waits_for_the_next_round() -> None:
-    saving = asyncio.create_task(GossipPeer._save_at_end(peer := peer_in_closed_round()))
+@pytest.mark.parametrize(("round_timeout", "least"), [(300.0, 0.0), (0.0, 300.0)])
+async def test_it_waits_for_the_next_round(round_timeout: float, least: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gossip_peer, "OPENING_SECONDS", least)
+    saving = asyncio.create_task(GossipPeer._save_at_end(peer := peer_in_closed_round(round_timeout)))
     await asyncio.sleep(0)
     peer.snapshots.between_rounds.assert_not_called()
 
@@ -27,7 +32,8 @@ async def test_it_waits_for_the_next_round() -> None:
     peer._checkpoints.failed.assert_not_called()
 
 
-async def test_it_reports_a_round_that_does_not_end() -> None:
+async def test_it_reports_a_round_that_does_not_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gossip_peer, "OPENING_SECONDS", 0.0)
     await GossipPeer._save_at_end(peer := peer_in_closed_round(round_timeout=0.05))
     peer.snapshots.between_rounds.assert_not_called()
     peer._checkpoints.failed.assert_called_once()

@@ -60,6 +60,8 @@ from grapevine.wire.gossip_pb2 import Invitation
 COUNT_SECONDS: Final = 0.25
 #: How often a stop checks whether its checkpoints are written, in seconds.
 SAVED_SECONDS: Final = 0.02
+#: The last checkpoint waits at least this long for the end of a round, in seconds. `--round-timeout` can make it wait longer.
+OPENING_SECONDS: Final = 20.0
 
 
 class PhaseSession(NamedTuple):
@@ -359,7 +361,8 @@ class GossipPeer(ScriptPeer, Peer):
 
     async def _save_at_end(self) -> None:
         """Write the last checkpoint while a round is open, because no update is half applied then."""
-        deadline = time.monotonic() + (self.config.round_timeout if self._checkpoints.are_written else 0.0)
+        seconds = max(self.config.round_timeout, OPENING_SECONDS) if self._checkpoints.are_written else 0.0
+        deadline = time.monotonic() + seconds
         while not (self._trainer.is_open or self.stop_reason) and time.monotonic() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(SAVED_SECONDS)
         if self._trainer.is_open:
