@@ -143,11 +143,18 @@ def test_the_largest_site_updates_the_model_in_each_step(options: str, machine: 
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("stalls", [15, 20])
+@pytest.mark.parametrize("stalls", [15, 16, 20])
 def test_early_stopping_ends_the_run_for_all_without_an_error(stalls: int, machine: Start, tmp_path: Path) -> None:
     """The small site has made 8 of its 24 steps then, and its validation stalls too. Its patience can be longer than these 8 steps."""
     small, _ = run(machine, tmp_path, "", f"larger=2 stop=24 stalls={stalls}")
     assert "left out its last" in small
+
+
+@pytest.mark.nightly
+def test_a_small_site_with_more_epochs_does_not_look_like_an_early_stop(machine: Start, tmp_path: Path) -> None:
+    """It validates after its third epoch, and leaves its loop. The large site has ended early in its second one."""
+    small, _ = run(machine, tmp_path, "", "larger=2 stop=30 stalls=24", code=ExitCode.INCOMPLETE)
+    assert "of this site's 24 steps, because another site finished first" in small
 
 
 def test_a_site_that_ends_the_run_for_another_by_accident_is_an_error(machine: Start, tmp_path: Path) -> None:

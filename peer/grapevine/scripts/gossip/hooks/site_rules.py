@@ -168,12 +168,13 @@ class SiteRules:
         """Fail if another site has cut this loop short, unless the script would have stopped early anyway.
 
         Skipped steps do not improve the model. So a script with early stopping leaves its loop after one of its next validations.
-        Its patience is at most as long as the run, which another site has stopped early.
+        Its patience is at most as long as the run. It counts the run's steps if the loop ends inside an epoch, and otherwise epochs.
         """
         num_skipped, num_made = script.count.in_loop, self._num_own
         num_steps = num_made + num_skipped
         is_early = not has_run_out and not 0 < self.planned <= num_steps
-        has_stalled = is_early and self._batches.phase is Phase.EVALUATION and num_skipped <= self._num_made
+        max_patience = num_made if self._batches.ends_epoch else self._num_made
+        has_stalled = is_early and self._batches.phase is Phase.EVALUATION and num_skipped <= max_patience
         # A limit that all sites share counts the steps of the run. Any other end of the loop counts those of this site.
         is_as_planned = self._is_planned_by_all and num_steps == self.planned
         has_own_end = has_run_out or is_as_planned or num_steps < self._min_shared_limit

@@ -198,6 +198,10 @@ class Batches:
         return max((each.num_poisson_batches or each.length or 0 for each in looped or self._steps.latest), default=0)
 
     @property
+    def ends_epoch(self) -> bool:
+        return self._steps.ends_epoch
+
+    @property
     def is_looped(self) -> bool:
         """Whether a `for` statement reads a loader of the last step, and its length is known."""
         return any(each.is_looped and each.length for each in self._steps.latest)

@@ -51,7 +51,7 @@ class StepSamples:
         return not self._has_used_part and any(batch.num_own < batch.num_samples for batch in self._received)
 
     @property
-    def _ends_epoch(self) -> bool:
+    def ends_epoch(self) -> bool:
         """Whether the last step has ended with the last batch of a pass."""
         return any(progress.num_used == progress.length for progress in self.latest)
 
@@ -139,7 +139,7 @@ class StepSamples:
 
     def _learn_steps(self, num_used: int) -> None:
         """Record at which batches the steps of the passes begin. A step with fewer batches is ignored, except the first one of a pass."""
-        if self.batches_per_step and not self._ends_epoch:
+        if self.batches_per_step and not self.ends_epoch:
             for progress in self.latest:
                 if num_used >= self.batches_per_step or len(progress.steps) == 1:
                     progress.step_at = progress.num_used
