@@ -143,11 +143,18 @@ def test_the_largest_site_updates_the_model_in_each_step(options: str, machine: 
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("stalls", [15, 16, 20])
-def test_early_stopping_ends_the_run_for_all_without_an_error(stalls: int, machine: Start, tmp_path: Path) -> None:
-    """The small site has made 8 of its 24 steps then, and its validation stalls too. Its patience can be longer than these 8 steps."""
-    small, _ = run(machine, tmp_path, "", f"larger=2 stop=24 stalls={stalls}")
+@pytest.mark.parametrize("arguments", ["stalls=15", "stalls=16", "stalls=20 schedule=1"])
+def test_early_stopping_ends_the_run_for_all_without_an_error(arguments: str, machine: Start, tmp_path: Path) -> None:
+    """The small site has made 9 of its 24 steps then, and its validation stalls too. With a known length, its patience can be longer."""
+    small, _ = run(machine, tmp_path, "", f"larger=2 stop=24 {arguments}")
     assert "left out its last" in small
+
+
+@pytest.mark.nightly
+def test_a_step_limit_after_a_validation_does_not_look_like_an_early_stop(machine: Start, tmp_path: Path) -> None:
+    """The length of the small site is unknown, and the model would lack 11 of its 20 steps."""
+    small, _ = run(machine, tmp_path, "", "larger=2 stop=24 stalls=20", code=ExitCode.INCOMPLETE)
+    assert "only 9 of this site's 20 steps, because another site finished first" in small
 
 
 @pytest.mark.nightly

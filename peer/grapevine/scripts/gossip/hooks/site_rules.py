@@ -54,8 +54,8 @@ UNKNOWN: Final = (
 )
 CUT_SHORT: Final = (
     "the model includes only {0} of this site's {1} steps, because another site finished first; give all sites the same epochs "
-    "and no time limit, or each its own --site-steps ({1} here). With --keep-training this site trains on, but the model "
-    "may then forget the data of a finished site"
+    "and no time limit, or each its own --site-steps ({1} here), or more if this script stopped early. With --keep-training this "
+    "site trains on, but the model may then forget the data of a finished site"
 )
 JOINED_LATE: Final = (
     "this site joined after much smaller sites had set the number of updates, so they will finish before it is "
@@ -168,12 +168,13 @@ class SiteRules:
         """Fail if another site has cut this loop short, unless the script would have stopped early anyway.
 
         Skipped steps do not improve the model. So a script with early stopping leaves its loop after one of its next validations.
-        Its patience is at most as long as the run. It counts the run's steps if the loop ends inside an epoch, and otherwise epochs.
+        Its patience is at most the steps that this site has made. If the loop ends inside an epoch and before its planned length, the
+        patience may count the run's steps. Without a planned length, such an end is as likely to be the site's own step limit.
         """
         num_skipped, num_made = script.count.in_loop, self._num_own
         num_steps = num_made + num_skipped
         is_early = not has_run_out and not 0 < self.planned <= num_steps
-        max_patience = num_made if self._batches.ends_epoch else self._num_made
+        max_patience = self._num_made if self.planned and not self._batches.ends_epoch else num_made
         has_stalled = is_early and self._batches.phase is Phase.EVALUATION and num_skipped <= max_patience
         # A limit that all sites share counts the steps of the run. Any other end of the loop counts those of this site.
         is_as_planned = self._is_planned_by_all and num_steps == self.planned
